@@ -503,6 +503,17 @@ impl LocalClient {
         self.core().replica.usage().estimate(self.view().keyspace(namespace)?)
     }
 
+    /// Waits until this node has counted the deletes that it has coordinated, if the namespace still seems to be near its
+    /// quota.
+    pub async fn wait_for_usage(&self, namespace: &Namespace) {
+        let core = self.core();
+        let tight =
+            self.view().keyspace(namespace).and_then(|keyspace| core.replica.usage().estimate_if_tight(keyspace));
+        if tight.is_some() {
+            core.replica.wait_for_usage(core.coordinator.timeouts.replica).await;
+        }
+    }
+
     /// Returns the number of keys that this node has evicted.
     pub fn evicted_keys(&self) -> u64 {
         self.core().meters.evicted_keys.get()

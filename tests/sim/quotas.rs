@@ -399,6 +399,26 @@ fn removal_makes_room_for_the_next_command() {
     });
 }
 
+/// The other two owners acknowledge the deletes before the node that checks the next write has stored them.
+#[test]
+fn flush_makes_room_on_a_slow_node() {
+    simulate(1, 0.0, |simulation| async move {
+        let setup = Setup { nodes: 3, durability: Some(Durability::EveryBatch), ..Setup::default() };
+        let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        sleep(SETTLE_TIME).await;
+        let quota = settings(Some(3), None, "noeviction");
+        cluster.client(1).await.alter_namespace(Namespace::default(), quota).await.unwrap();
+        sleep(SETTLE_TIME).await;
+
+        let mut redis = cluster.listeners.connection(1);
+        set_all(&mut redis, "old", 3, "").await;
+        let slow = Some((Duration::from_millis(20), Duration::from_millis(30)));
+        cluster.host(1).disk.set_faults(DiskFaults { slow, ..DiskFaults::default() });
+        assert_eq!(redis.call("FLUSHDB").await, Reply::ok());
+        assert_eq!(redis.call("SET new v").await, Reply::ok());
+    });
+}
+
 #[test]
 fn collection_counts_for_as_long_as_a_key_refers_to_it() {
     simulate(1, 0.0, |simulation| async move {

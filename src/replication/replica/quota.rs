@@ -4,6 +4,9 @@
 //! because of one.
 
 use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
 
 use crate::common::meter::quantity;
 use crate::model::collection::Header;
@@ -136,6 +139,15 @@ impl Replica {
     /// See [`QuotaCheck::new`].
     pub(crate) fn quota_check(&self, key: &[u8]) -> Option<QuotaCheck> {
         QuotaCheck::new(&self.usage, || self.engine.memory_state(), || self.env.wall_ms(), key)
+    }
+
+    /// Waits until the usage includes the changes that are queued here. A majority may have acknowledged them without this
+    /// node.
+    pub(crate) async fn wait_for_usage(&self, limit: Duration) {
+        let stored = timeout(limit, self.barrier()).await;
+        if !matches!(stored, Ok(Ok(()))) {
+            tracing::debug!(?stored, "failed to wait for the local store; quotas are checked against an older count");
+        }
     }
 
     /// Checks whether the store is so close to its memory limit that caches take no new keys.

@@ -277,6 +277,7 @@ async fn delete_all(scope: &CommandScope, namespaces: BTreeSet<&Namespace>) -> C
                 return Err(error.uncertain_if(any_deleted));
             }
         }
+        scope.server.local.wait_for_usage(namespace).await;
     }
     Ok(Reply::OK)
 }

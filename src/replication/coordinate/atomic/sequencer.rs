@@ -12,7 +12,7 @@ use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use rand::RngExt;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::millis;
@@ -602,12 +602,8 @@ impl Sequencer {
     /// Waits until the node has counted the changes of the earlier batches, and gives the batch the new usage.
     async fn refresh_usage(&mut self, storage: &Storage) -> Result<(), ServeError> {
         self.flush(storage).await?;
-        // This node need not be among the majority that has stored the changes.
         let replica = &self.coordinator.replica;
-        let stored = timeout(self.coordinator.timeouts.replica, replica.barrier()).await;
-        if !matches!(stored, Ok(Ok(()))) {
-            tracing::debug!(?stored, "failed to wait for the local store; checking the quota against an older count");
-        }
+        replica.wait_for_usage(self.coordinator.timeouts.replica).await;
 
         let quota = replica.quota_check(&self.place.register.storage_key.key);
         let mut draft = self.draft.lock();
