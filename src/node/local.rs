@@ -510,7 +510,7 @@ impl LocalClient {
         let tight =
             self.view().keyspace(namespace).and_then(|keyspace| core.replica.usage().estimate_if_tight(keyspace));
         if tight.is_some() {
-            core.replica.wait_for_usage(core.coordinator.timeouts.replica).await;
+            core.replica.wait_for_usage().await;
         }
     }
 

@@ -18,6 +18,9 @@ use crate::replication::replica::{Replica, storage_error};
 use crate::storage::{MemoryPressure, MemoryState, Shortage, StoreError};
 use crate::wire::error::ServeError;
 
+/// The longest wait for the local store to count its queued changes.
+const USAGE_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// The limits that apply to a write of one key.
 #[derive(Debug, Clone)]
 pub(crate) struct QuotaCheck {
@@ -143,8 +146,8 @@ impl Replica {
 
     /// Waits until the usage includes the changes that are queued here. A majority may have acknowledged them without this
     /// node.
-    pub(crate) async fn wait_for_usage(&self, limit: Duration) {
-        let stored = timeout(limit, self.barrier()).await;
+    pub(crate) async fn wait_for_usage(&self) {
+        let stored = timeout(USAGE_TIMEOUT, self.barrier()).await;
         if !matches!(stored, Ok(Ok(()))) {
             tracing::debug!(?stored, "failed to wait for the local store; quotas are checked against an older count");
         }

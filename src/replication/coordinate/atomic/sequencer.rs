@@ -603,7 +603,7 @@ impl Sequencer {
     async fn refresh_usage(&mut self, storage: &Storage) -> Result<(), ServeError> {
         self.flush(storage).await?;
         let replica = &self.coordinator.replica;
-        replica.wait_for_usage(self.coordinator.timeouts.replica).await;
+        replica.wait_for_usage().await;
 
         let quota = replica.quota_check(&self.place.register.storage_key.key);
         let mut draft = self.draft.lock();
