@@ -11,6 +11,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::backup::{limits, waiting};
 use crate::client::Client;
+use crate::common::knobs::Knob;
 use crate::model::collection::{Audit, EncodedValue, Header, Inventory};
 use crate::model::internal_key;
 use crate::model::types::Namespace;
@@ -159,9 +160,15 @@ impl Loader {
 fn next_batch(
     records: &mut impl Iterator<Item = anyhow::Result<LoadRecord>>,
 ) -> anyhow::Result<Option<Vec<LoadRecord>>> {
+    // A request is one transaction, whose limit a simulation can shrink below the size of a request. A quarter of the
+    // limit is left for the last record, and for the earlier transactions of the sequencer's batch.
+    let changed_bytes_max = Knob::TransactionSize.size(limits::ATOMIC_CHANGED_BYTES_MAX) / 4 * 3;
     let mut batch = Vec::new();
     let mut bytes = 0;
-    while batch.len() < limits::RESTORED_RECORDS_MAX && bytes < limits::RESTORED_BYTES {
+    while batch.len() < limits::RESTORED_RECORDS_MAX
+        && bytes < limits::RESTORED_BYTES
+        && bytes + batch.len() * limits::ATOMIC_KEY_OVERHEAD < changed_bytes_max
+    {
         let Some(record) = records.next().transpose()? else { break };
         bytes += record.size();
         batch.push(record);

@@ -89,6 +89,11 @@ pub const ADDRESSES_MAX: usize = 16;
 pub const BATCH_KEYS_MAX: usize = 1_000;
 /// Maximum number of keys that a single `KEYS` command lists atomically in an atomic namespace.
 pub const ATOMIC_LISTED_MAX: usize = 20_000;
+/// Maximum size of the keys and values that one transaction in an atomic namespace changes. Each key counts with
+/// [`ATOMIC_KEY_OVERHEAD`] extra bytes.
+pub const ATOMIC_CHANGED_BYTES_MAX: usize = 20 * 1024 * 1024;
+/// The bytes that count for each key in addition to its name and value.
+pub const ATOMIC_KEY_OVERHEAD: usize = 64;
 /// Maximum total size of the keys and values in a multi-put.
 pub const BATCH_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum number of keys in a scan page.

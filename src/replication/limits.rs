@@ -184,19 +184,15 @@ const _: () = assert!(SURVEY_INTERVAL.as_secs() < EXPIRY_HORIZON.as_secs(), "a v
 
 // Atomic namespaces.
 
-/// Maximum size of the keys and values that one transaction in an atomic namespace changes. Each key counts with
-/// [`ATOMIC_KEY_OVERHEAD`] extra bytes.
-pub const ATOMIC_CHANGED_BYTES_MAX: usize = 20 * 1024 * 1024;
 /// Maximum size of the messages and events that one batch of an atomic namespace publishes, with 128 bytes added for each. They must
 /// fit into the log for the other nodes.
 pub const ATOMIC_PUBLISHED_BYTES_MAX: usize = crate::common::limits::PUBSUB_LOG_BYTES / 2;
-/// Maximum size of the keys and values that one transaction in an atomic namespace loads, counted in the same way.
+/// Maximum size of the keys and values that one transaction in an atomic namespace loads, counted as for
+/// [`ATOMIC_CHANGED_BYTES_MAX`].
 pub const ATOMIC_LOADED_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Maximum total size of the values that the commands of one such transaction write, including the values that later
 /// commands overwrite.
 pub const ATOMIC_WRITTEN_BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
-/// The bytes that count for each key in addition to its name and value.
-pub const ATOMIC_KEY_OVERHEAD: usize = 64;
 /// Maximum number of transactions that wait on one node for one atomic namespace.
 pub const ATOMIC_QUEUED_MAX: usize = 64 * 1024;
 /// The time for which a large transaction may hold up those of other clients before they pass it.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use dynamomini::backup::load::Loader;
 use dynamomini::client::{Client, ClientError, ScanOptions};
 use dynamomini::cluster::NamespaceSettings;
+use dynamomini::common::knobs::Knob;
 use dynamomini::limits;
 use dynamomini::model::collection::{Audit, EncodedValue, Inventory, Value};
 use dynamomini::model::internal_key::InternalKey;
@@ -334,6 +335,18 @@ fn concurrent_snapshots_keep_their_own_states() {
             assert_eq!(audit(&records), Audit::default());
         }
         await_count(&cluster, |key| InternalKey::of(key) == Some(InternalKey::BeforeImage), 0, SWEEP_TIME).await;
+    });
+}
+
+#[test]
+fn restore_requests_fit_into_transactions() {
+    simulate(9, 0.0, |simulation| async move {
+        Knob::TransactionSize.shrink(512);
+        let cluster = start(simulation, 3).await;
+        let admin = cluster.client(1).await;
+        let records = (0..200).map(|number| plain(format!("key{number}").as_bytes(), &[b'x'; 200])).collect();
+        stage(&admin, false, records).await.commit_restore().await.unwrap();
+        assert_eq!(run(&mut cluster.listeners.connection(1), "EXISTS key0 key199").await, "2");
     });
 }
 
