@@ -202,11 +202,11 @@ async fn build_plan(
     Ok((snapshot, change, plan))
 }
 
-/// Fails if the plan is unsafe.
+/// Fails if the plan is unsafe. The caller has printed the plan, which lists the reasons.
 fn reject_if_unsafe(plan: &Plan, context: &Context) -> anyhow::Result<()> {
     match plan.dangers.as_slice() {
         [] => Ok(()),
         _ if context.output.is_json() => Err(AlreadyReported.into()),
-        dangers => Err(anyhow!("the change is unsafe: {}; use --force to apply it anyway", dangers.join("; "))),
+        _ => Err(anyhow!("the change is unsafe for the reasons in the plan; use --force to apply it anyway")),
     }
 }
