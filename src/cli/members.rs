@@ -8,8 +8,11 @@ use tokio::time::sleep;
 use crate::cli::Context;
 use crate::cli::connect::Connect;
 use crate::cli::table::{row, table};
+use crate::client::Client;
 use crate::common::meter::quantity::{latency, span};
+use crate::model::types::NodeName;
 use crate::wire::gossip::{MemberState, MemberStatus, MembersReport};
+use crate::wire::status::PeerStatus;
 
 /// The polling interval of `--watch`.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -21,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 STATE   alive, suspect (has not answered recent probes; will be declared down unless it responds soon),
         down (\"failed\" in JSON), or left (shut down gracefully)
 DATA    ownership state: joining (owns no data yet), active, leaving (handing its data over), or removed
-HEALTH  the health of the member's storage engine
+HEALTH  the health of the member's storage engine, or out-of-date if it is down and recorded as out of date
 RTT     the round-trip time between the queried node and the member
 CLOCK   how far the member's clock is ahead of (+) or behind (-) the other members' clocks
 GOSSIP  the member's gossip address, or \"never reached\" for an owner that gossip does not know
@@ -42,14 +45,18 @@ impl Args {
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let watch = self.watch;
         self.connect.run(context, async |client, _| {
-            let mut printed: Option<Vec<MemberStatus>> = None;
+            let mut printed: Option<(Vec<MemberStatus>, Option<NodeName>)> = None;
             loop {
                 let report = client.members().await?;
-                let changed = printed.as_ref().is_none_or(|before| differs(before, &report.members));
+                let out_of_date = out_of_date_member(client, &report).await;
+                let changed = printed.as_ref().is_none_or(|(members, was_out_of_date)| {
+                    differs(members, &report.members) || *was_out_of_date != out_of_date
+                });
                 if changed {
                     let gap = if printed.is_some() && !context.output.is_json() { "\n" } else { "" };
-                    context.output.print(&object(&report), |_| format!("{gap}{}", text(&report)))?;
-                    printed = Some(report.members);
+                    let object = object(&report, out_of_date.as_ref());
+                    context.output.print(&object, |_| format!("{gap}{}", text(&report, out_of_date.as_ref())))?;
+                    printed = Some((report.members, out_of_date));
                 }
                 if !watch {
                     return Ok(());
@@ -58,6 +65,16 @@ impl Args {
             }
         })
     }
+}
+
+/// Returns the member that is down and out of date. Gossip does not carry that, but the reporting node's status does.
+async fn out_of_date_member(client: &Client, report: &MembersReport) -> Option<NodeName> {
+    if report.members.iter().all(|member| member.state == MemberState::Alive) {
+        return None;
+    }
+    let status = client.status(&report.node).await;
+    let status = status.inspect_err(|error| tracing::debug!(%error, "failed to get the node's status")).ok()?;
+    status.peers.into_iter().find(PeerStatus::is_out_of_date).map(|peer| peer.name)
 }
 
 /// Returns whether the membership changed, ignoring fields that change constantly, such as round-trip times.
@@ -81,7 +98,7 @@ fn state_label(state: MemberState) -> &'static str {
     if state == MemberState::Failed { "down" } else { state.as_str() }
 }
 
-fn text(report: &MembersReport) -> String {
+fn text(report: &MembersReport, out_of_date: Option<&NodeName>) -> String {
     let head = ["MEMBER", "STATE", "SINCE", "DATA", "HEALTH", "RTT", "CLOCK", "ZONE", "VERSION", "QUIC", "GOSSIP"]
         .map(str::to_owned);
     let mut rows = vec![head.to_vec()];
@@ -93,12 +110,19 @@ fn text(report: &MembersReport) -> String {
             .clock_offset_ms
             .filter(|_| is_running)
             .map_or_else(|| "-".to_owned(), |offset| format!("{offset:+} ms"));
+        let health = if out_of_date == Some(&member.name) {
+            "out-of-date"
+        } else if is_running {
+            member.storage.as_str()
+        } else {
+            "-"
+        };
         rows.push(row([
             member.name.as_str(),
             state_label(member.state),
             &span(Duration::from_millis(member.since_ms)),
             &member.ownership,
-            if is_running { &member.storage } else { "-" },
+            health,
             &rtt,
             &clock,
             &member.zone,
@@ -108,6 +132,11 @@ fn text(report: &MembersReport) -> String {
         ]));
     }
     let mut text = table(&rows);
+    if let Some(member) = out_of_date {
+        text.push_str(&format!(
+            "\n{member} is out of date after a long absence. It catches up automatically once it is back.\n"
+        ));
+    }
     if report.health_factor > 1 {
         let node = &report.node;
         let factor = report.health_factor;
@@ -118,7 +147,7 @@ fn text(report: &MembersReport) -> String {
     text
 }
 
-fn object(report: &MembersReport) -> Value {
+fn object(report: &MembersReport, out_of_date: Option<&NodeName>) -> Value {
     let members: Vec<Value> = report
         .members
         .iter()
@@ -129,6 +158,7 @@ fn object(report: &MembersReport) -> Value {
                 "since_ms": member.since_ms,
                 "ownership": member.ownership,
                 "health": member.storage,
+                "out_of_date": out_of_date == Some(&member.name),
                 "zone": member.zone,
                 "weight": member.weight,
                 "quic": member.quic,
@@ -190,12 +220,25 @@ mod tests {
     #[test]
     fn formats_members_as_text_and_json() {
         let report = report();
-        let text = text(&report);
+        let text = text(&report, None);
         assert!(text.contains("n1      alive  1m 1s  active  ok      1.23 ms  -5 ms  z     0.1.0"), "{text}");
         assert!(text.contains("n2      down   1m 1s  active  -       -        -      z     0.1.0"), "{text}");
-        let object = object(&report);
+        let object = object(&report, None);
         assert_eq!(object["members"][1]["state"], "failed");
         assert_eq!(object["counters"]["probes"], 3);
+    }
+
+    #[test]
+    fn marks_the_out_of_date_member() {
+        let report = report();
+        let member = Some(&report.members[1].name);
+        let text = text(&report, member);
+        assert!(text.contains("n2      down   1m 1s  active  out-of-date"), "{text}");
+        assert!(text.contains("n2 is out of date after a long absence"), "{text}");
+        let object = object(&report, member);
+        assert_eq!(object["members"][0]["out_of_date"], false);
+        assert_eq!(object["members"][1]["out_of_date"], true);
+        assert_eq!(object["members"][1]["health"], "ok");
     }
 
     #[test]

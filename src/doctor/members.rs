@@ -11,6 +11,8 @@ use crate::wire::gossip::MemberState;
 const FLAP_THRESHOLD: u32 = 3;
 /// A peer is reported as unreachable only after this much time. Reconnecting after a restart takes a moment.
 pub(super) const UNREACHABLE_MS: u64 = 10_000;
+/// The absence from which the remedy says when a member becomes out of date. A restart takes less time.
+const LASTING_ABSENCE_MS: u64 = 60_000;
 
 /// The other members' observations of one member.
 struct Observations<'a> {
@@ -182,6 +184,27 @@ fn down(
         summary: format!("{node} {summary}"),
         evidence: evidence + observed,
         remedy,
+    }
+}
+
+/// Tells the operator when the only member that is down may be recorded as out of date. The reports include neither the
+/// settings nor the memory use that decide this, so the remedy gives the rule instead of the remaining time.
+pub(super) fn warn_of_long_absence(queries: &[QueryResult], findings: &mut [Finding]) {
+    // The others must be a majority, and only one member can be out of date.
+    if queries.len() < 3 || findings.iter().any(|finding| finding.kind == Kind::MemberOutOfDate) {
+        return;
+    }
+    let mut down = findings.iter_mut().filter(|finding| finding.kind == Kind::MemberDown);
+    let Some(finding) = down.next() else { return };
+    let is_lasting = |node: &NodeName| {
+        let observers = Observations::new(node, queries).down_or_left();
+        observers.iter().any(|(_, observation)| observation.since_ms >= LASTING_ABSENCE_MS)
+    };
+    if down.next().is_none() && finding.nodes.iter().all(is_lasting) {
+        finding.remedy.push_str(
+            ". After storage.out_of_date_after_ms (6 hours by default), or after storage.reap_after_ms (10 minutes) if \
+             memory is low, it may be recorded as out of date, and then discards the writes that only it has",
+        );
     }
 }
 

@@ -152,6 +152,7 @@ fn examine(queries: &[QueryResult]) -> Vec<Finding> {
     findings.extend(storage::find(queries));
     findings.extend(settings::find(queries));
     findings.extend(replicas::find(queries));
+    members::warn_of_long_absence(queries, &mut findings);
     findings.extend(redis_clients::find(queries));
     findings.extend(tasks::find(queries, &findings));
     findings.extend(jobs::find(queries, &findings));

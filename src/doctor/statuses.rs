@@ -9,7 +9,7 @@ use crate::doctor::members::UNREACHABLE_MS;
 use crate::doctor::paths::NEVER_HEARD_MS;
 use crate::model::types::NodeName;
 use crate::placement::cluster_info::MemberInfo;
-use crate::wire::examine::{ConnectFailure, NodeReport, PeerReport, StorageState};
+use crate::wire::examine::{ConnectFailure, NodeDetails, NodeReport, PeerReport, StorageState};
 use crate::wire::gossip::{MemberState, MemberStatus};
 use crate::wire::status::{NodeStatus, PeerStatus};
 
@@ -53,7 +53,7 @@ pub fn partial_reports(
         let duration_ms = if is_lasting && since_ms < UNREACHABLE_MS { UNKNOWN_MS } else { since_ms };
         let failure = |error: &str| ConnectFailure {
             address: peer.quic.clone(),
-            error: error.to_owned(),
+            error: error.trim_end_matches(PeerStatus::OUT_OF_DATE_SUFFIX).to_owned(),
             duration_ms,
             reported_cause: None,
         };
@@ -61,6 +61,11 @@ pub fn partial_reports(
         let name = peer.name.clone();
         Some(PeerReport { name, state, since_ms, connect_failure, losses: 0, indirect_probes: 0, silent_ms: 0 })
     };
+
+    let mut peers =
+        responses.iter().filter_map(|(_, response)| response.as_ref().ok()).flat_map(|status| &status.peers);
+    let absent = peers.find(|peer| peer.is_out_of_date());
+    let details = NodeDetails { out_of_date: absent.map(|peer| (peer.name.clone(), false)), ..NodeDetails::default() };
 
     let query = |(member, response): &(MemberInfo, Result<NodeStatus, String>)| {
         let report = response.as_ref().map_err(String::clone).map(|status| {
@@ -85,7 +90,7 @@ pub fn partial_reports(
                 siblings: None,
                 tasks: Vec::new(),
                 gc: Default::default(),
-                details: Default::default(),
+                details: details.clone(),
             }
         });
         QueryResult { node: member.name.clone(), report, at_ms: 0, uncertainty_ms: 0, process: None }

@@ -14,24 +14,34 @@ pub(super) fn find(queries: &[QueryResult], other: &[Finding]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for query in queries {
         let member = &query.node;
+        // An absence can last for days, and delayed settling needs no action beyond the member's own findings.
+        let is_out_of_date =
+            other.iter().any(|finding| finding.kind == Kind::MemberOutOfDate && finding.nodes.contains(member));
+        let tasks = responders(queries).flat_map(|(_, report)| &report.tasks);
+        let tasks: Vec<&Task> = tasks.filter(|task| !(is_out_of_date && is_settling(task))).collect();
+
         if other.iter().filter(is_down).any(|finding| finding.nodes.contains(member)) {
             let mut prefixes = MemberProblem::ALL.map(|problem| problem.describe(member)).to_vec();
             prefixes.push(format!("{member} has data to fetch"));
             let remedy = format!("restore {member}, or replace or remove it if it is permanently lost");
-            findings.extend(waiting_for(member, queries, &prefixes, &remedy));
+            findings.extend(waiting_for(member, &tasks, &prefixes, &remedy));
         } else if query.report.as_ref().is_ok_and(|report| report.storage.health == "catching-up") {
             let remedy = format!("wait until {member} has caught up, and start any members that it waits for");
-            findings.extend(waiting_for(member, queries, &[MemberProblem::CatchingUp.describe(member)], &remedy));
+            findings.extend(waiting_for(member, &tasks, &[MemberProblem::CatchingUp.describe(member)], &remedy));
         }
     }
     findings
 }
 
+/// Checks whether a task recovers the consensus promises that its node forgot in a restart.
+fn is_settling(task: &Task) -> bool {
+    task.id.starts_with("settle-")
+}
+
 /// Reports the tasks with a reason that begins with one of the `prefixes`.
-fn waiting_for(member: &NodeName, queries: &[QueryResult], prefixes: &[String], remedy: &str) -> Option<Finding> {
+fn waiting_for(member: &NodeName, tasks: &[&Task], prefixes: &[String], remedy: &str) -> Option<Finding> {
     let names_member = |reason: &String| prefixes.iter().any(|prefix| reason.starts_with(prefix));
-    let tasks = responders(queries).flat_map(|(_, report)| &report.tasks);
-    let tasks: Vec<&Task> = tasks.filter(|task| task.waits_for.iter().any(names_member)).collect();
+    let tasks: Vec<&Task> = tasks.iter().copied().filter(|task| task.waits_for.iter().any(names_member)).collect();
     if tasks.is_empty() {
         return None;
     }
@@ -42,12 +52,16 @@ fn waiting_for(member: &NodeName, queries: &[QueryResult], prefixes: &[String], 
     };
     let is_change = |task: &&Task| matches!(task.kind, TaskKind::Rebalance | TaskKind::Copy);
     let subject = if tasks.iter().any(is_change) { "the ownership change" } else { "the upkeep of some partitions" };
+    let mut evidence = format!("waiting tasks: {}", list(tasks.iter().map(describe)));
+    if tasks.iter().copied().any(is_settling) {
+        evidence.push_str("; until a node has settled, some requests take extra round trips");
+    }
     Some(Finding {
         kind: Kind::TaskWaiting,
         severity: Severity::Warning,
         nodes: vec![member.clone()],
         summary: format!("{subject} is waiting for {member}"),
-        evidence: format!("waiting tasks: {}", list(tasks.iter().map(describe))),
+        evidence,
         remedy: format!("{remedy}; `dynamomini tasks list` has the details"),
     })
 }

@@ -17,6 +17,7 @@ use crate::wire::examine::{
 use crate::wire::gc::GcReport;
 use crate::wire::gossip::{MemberState, MemberStatus};
 use crate::wire::status::{NodeStatus, PeerStatus};
+use crate::wire::tasks::{MemberProblem, Task, TaskKind, TaskState};
 
 const NOW_MS: u64 = 1_700_000_000_000;
 const DAY_S: i64 = 86_400;
@@ -549,6 +550,45 @@ fn out_of_date_member_is_taken_from_the_newest_catalog() {
 }
 
 #[test]
+fn findings_before_and_after_a_member_is_out_of_date() {
+    let settling = Task {
+        id: "settle-n1".to_owned(),
+        kind: TaskKind::Repair,
+        node: name("n1"),
+        state: TaskState::Running,
+        what: "n1 settles its consensus promises".to_owned(),
+        change: 0,
+        done: 0,
+        total: 0,
+        records: 0,
+        bytes: 0,
+        active_ms: 0,
+        began_ms: 0,
+        ended_ms: 0,
+        waits_for: vec![MemberProblem::Down.describe(&name("n3"))],
+    };
+    let findings = |is_out_of_date: bool| {
+        examine_with(|queries| {
+            queries[2].report = Err("no response".to_owned());
+            report(&mut queries[0]).tasks.push(settling.clone());
+            for query in &mut queries[..2] {
+                report(query).peers.push(unreached("n3", MemberState::Failed));
+                report(query).details.out_of_date = is_out_of_date.then(|| (name("n3"), false));
+            }
+        })
+    };
+
+    let before = findings(false);
+    assert_finding(&before[0], Kind::MemberDown, Severity::Critical, &["n3"], &["storage.out_of_date_after_ms"]);
+    assert_finding(&before[1], Kind::TaskWaiting, Severity::Warning, &["n3"], &["extra round trips"]);
+
+    let after = findings(true);
+    let kinds: Vec<Kind> = after.iter().map(|finding| finding.kind).collect();
+    assert_eq!(kinds, [Kind::MemberDown, Kind::MemberOutOfDate]);
+    assert!(!after[0].remedy.contains("out of date"), "{}", after[0].remedy);
+}
+
+#[test]
 fn failing_job_is_reported_unless_explained() {
     let [job, step, error] = ["hints", "read hints", "corrupt"].map(str::to_owned);
     let failing = FailingJob { job, step, attempts: 9, duration_ms: 90_000, error };
@@ -725,12 +765,17 @@ fn missed_namespace_change_is_no_difference_in_settings() {
 /// Examines the cluster of `two_sites` through statuses. No connection works between the members in `isolated` and the
 /// rest. The members in `failed` are down in gossip, and the members in `silent` do not respond.
 fn examine_statuses(isolated: &[&str], failed: &[&str], silent: &[&str]) -> Examination {
+    examine_statuses_with("down: timed out", isolated, failed, silent)
+}
+
+/// Like `examine_statuses`, with the given state for the connections that do not work.
+fn examine_statuses_with(down_state: &str, isolated: &[&str], failed: &[&str], silent: &[&str]) -> Examination {
     let (view, _) = two_sites();
     let members = &view.info().members;
     let status = |node: &NodeName| {
         let peer = |peer: &MemberInfo| {
             let is_up = isolated.contains(&node.as_str()) == isolated.contains(&peer.name.as_str());
-            let state = if is_up { "up" } else { "down: timed out" }.to_owned();
+            let state = if is_up { "up" } else { down_state }.to_owned();
             PeerStatus { name: peer.name.clone(), quic: format!("{}:7400", peer.name), state, rtt_us: None }
         };
         NodeStatus {
@@ -813,6 +858,15 @@ fn silent_member_is_down_only_if_its_peers_agree() {
     assert_eq!(examine_statuses(&[], &[], &n6).state(&name("n6")), "unreachable");
     assert_eq!(examine_statuses(&n6, &[], &n6).state(&name("n6")), "unreachable");
     assert_eq!(examine_statuses(&n6, &n6, &n6).state(&name("n6")), "down");
+}
+
+#[test]
+fn statuses_show_the_out_of_date_member() {
+    let n6 = ["n6"];
+    let state = format!("down: timed out{}", PeerStatus::OUT_OF_DATE_SUFFIX);
+    let findings = examine_statuses_with(&state, &n6, &n6, &n6).diagnosis.findings;
+    assert!(findings.iter().any(|finding| finding.summary == "n6 is out of date after a long absence"), "{findings:?}");
+    assert!(findings.iter().all(|finding| !finding.evidence.contains("(out of date)")), "{findings:?}");
 }
 
 #[test]

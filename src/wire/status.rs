@@ -144,3 +144,13 @@ pub struct PeerStatus {
     /// Round-trip time in microseconds, when connected.
     pub rtt_us: Option<u64>,
 }
+
+impl PeerStatus {
+    /// The end of `state` for a peer that is down and out of date.
+    pub const OUT_OF_DATE_SUFFIX: &str = " (out of date)";
+
+    /// Checks whether the peer is down and out of date.
+    pub fn is_out_of_date(&self) -> bool {
+        self.state.ends_with(Self::OUT_OF_DATE_SUFFIX)
+    }
+}

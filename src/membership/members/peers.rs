@@ -404,7 +404,9 @@ impl Peers {
             let state = match peer.link.state() {
                 LinkState::Up => "up".to_owned(),
                 LinkState::Idle | LinkState::Connecting => "connecting".to_owned(),
-                LinkState::Down { error, .. } if table.quarantine.holds(*id) => format!("down: {error} (out of date)"),
+                LinkState::Down { error, .. } if table.quarantine.holds(*id) => {
+                    format!("down: {error}{}", PeerStatus::OUT_OF_DATE_SUFFIX)
+                }
                 LinkState::Down { error, .. } => format!("down: {error}"),
             };
 

@@ -213,7 +213,10 @@ fn new_disk_serves_the_partitions_without_the_dead_member() {
         let has_finding = async || {
             let tasks = waiting_tasks(&cluster, &client).await;
             tasks.iter().any(|task| {
-                task.contains("waiting for n5") && task.contains("n2 catches up") && task.contains("n2 settles")
+                task.contains("waiting for n5")
+                    && task.contains("n2 catches up")
+                    && task.contains("n2 settles")
+                    && task.contains("extra round trips")
             })
         };
         wait_until("doctor names n5", has_finding).await;
