@@ -197,7 +197,7 @@ pub const ATOMIC_WRITTEN_BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
 pub const ATOMIC_QUEUED_MAX: usize = 64 * 1024;
 /// The time for which a large transaction may hold up those of other clients before they pass it.
 pub const ATOMIC_HOLDUP_MAX: Duration = Duration::from_millis(200);
-/// The size above which a transaction is a *bulk* transaction. A node sends one bundle with those at a time.
+/// The size above which a transaction is a *bulk* transaction. A node sends one bundle of bulk transactions at a time.
 pub const ATOMIC_BULK_BYTES: usize = 256 * 1024;
 /// Maximum number of blocking commands that wait in one atomic namespace.
 pub const ATOMIC_WAITERS_MAX: usize = 32 * 1024;

@@ -63,7 +63,8 @@ pub(crate) struct Shared {
     pub(super) read_hedge: ReadHedge,
     pub(super) read_memory: Arc<RecordMemory>,
     pub(crate) round_memory: Arc<RecordMemory>,
-    /// The large replies to the bundles of atomic namespaces. A batch needs reads and rounds, so they must not wait for these.
+    /// The permits for the large replies to the bundles of atomic namespaces. They are separate, because the reads and
+    /// rounds of a batch must not wait for that batch's replies.
     pub(crate) reply_memory: Arc<RecordMemory>,
     pub(super) transit: Arc<Transit>,
     pub(super) transfers: TransferLocks,

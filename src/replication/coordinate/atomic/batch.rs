@@ -38,7 +38,8 @@ const BATCH_BYTES: usize = 1024 * 1024;
 const OUTPUT_BYTES: usize = 256 * 1024;
 /// The size of the largest output that a session's record keeps for a repeated bundle.
 const RECORDED_OUTPUT_MAX: usize = 1024 * 1024;
-/// The number of loads after which a batch that has completed a transaction ends, unless the current one has run long.
+/// The number of loads after which a batch that has completed a transaction ends, unless its current transaction has
+/// run long.
 const LOADS_MAX: usize = 8;
 /// The number of woken waiters whose session records are loaded together.
 const WOKEN_LOADED_MAX: usize = 32;

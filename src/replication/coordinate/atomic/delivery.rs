@@ -175,11 +175,13 @@ impl Delivery {
     }
 
     /// Checks whether an attempt should continue after its owner has been abandoned. A blocking command must wait at the
-    /// sequencer that has sent the last reply. A local sequencer that only stands in for the preferred one must give way.
+    /// sequencer that has sent the last reply. A local sequencer that is only a fallback must not compete with the
+    /// preferred one.
     fn may_continue(&self, place: &Place, node: NodeId, bundle: &Bundle) -> bool {
         let coordinator = &self.coordinator;
-        let stands_in = node == coordinator.id && prefers_another(coordinator, place.owners(&coordinator.view()).read);
-        bundle.wait.is_none() && !stands_in
+        let is_fallback =
+            node == coordinator.id && prefers_another(coordinator, place.owners(&coordinator.view()).read);
+        bundle.wait.is_none() && !is_fallback
     }
 
     /// Like [`failover::watch`], but the time limit does not apply while the owner makes progress, or while every
@@ -225,7 +227,7 @@ impl Delivery {
         if node == coordinator.id {
             return self.progress.includes(&bundle.id());
         }
-        // The probes notice an owner that has stopped. A busy one may need longer for this reply than for an acknowledgement.
+        // The probes detect an owner that has stopped, so this timeout can be long enough for a busy owner.
         let time = failover::probe_interval(coordinator, node).max(coordinator.timeouts.replica / 4);
         let options = CallOptions::internal(time);
         let reply = coordinator.peers.send(node, rpc::Request::IsProgressing(bundle.id()), options).await;

@@ -4,7 +4,7 @@
 //! removes data may load and change as much as the fixed limits allow.
 //!
 //! A large reply outlives its batch. It is [charged](charge_outcome) to each node that holds it, and further transactions
-//! with large replies wait while those take too much memory.
+//! with large replies wait while the undelivered replies take too much memory.
 
 use std::sync::Arc;
 

@@ -8,7 +8,7 @@
 //! the values and the output, so it withholds a transaction that turns out to be large, which is then sent again.
 //!
 //! The largest ones are *bulk* transactions, of which one bundle is in flight at a time. The others wait here, where small
-//! transactions pass them, and where those that would miss their deadlines can be rejected without doubt.
+//! transactions pass them, and where those that would miss their deadlines can be rejected as not applied.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, OnceLock};
@@ -78,7 +78,7 @@ struct Outbox {
     /// The number of slow bundles that have been passed, and their clients, whose further transactions must wait.
     passed_bundles: usize,
     held: BTreeSet<u64>,
-    /// The number of bundles in flight that have bulk transactions, and the time that the latest one has taken.
+    /// The number of bundles in flight that have bulk transactions, and the duration of the latest such bundle.
     bulk_bundles: usize,
     bulk_time: Duration,
 }
@@ -121,8 +121,9 @@ impl Outbox {
     /// transactions has needed `elapsed` so far.
     fn reject_late(&mut self, bytes: usize, elapsed: Duration) {
         let bundle_bytes = bytes.max(Knob::TransactionSize.size(BUNDLE_BYTES));
-        // A transaction needs time for its own bundle and a margin. One slow bundle says little about all those before it.
+        // A transaction needs the time of its own bundle, and as much again as a margin.
         let first_end = Instant::now() + 2 * elapsed;
+        // One slow bundle may be an outlier, so each bundle ahead counts with the shorter of the latest two times.
         let bundle_time = elapsed.min(self.bulk_time);
         let mut bytes_before = 0;
         for _ in 0..self.queue.len() {
