@@ -54,6 +54,28 @@ const PROGRESS_PROTOCOL: u8 = 5;
 /// The response to one attempt of a bundle.
 type PendingReply<'a> = BoxFuture<'a, Result<BundleReply, ServeError>>;
 
+/// The evidence that this node's sequencer would compete with another one for a bundle.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Contention {
+    None,
+    /// The sequencer has recently lost to another one.
+    Recent,
+    /// The sequencer keeps losing, and has handed this bundle back.
+    Current,
+}
+
+impl Contention {
+    /// Checks whether the bundle is passed on to the preferred owner. If that owner is the sender, it has just left its own
+    /// sequencer. That sequencer may be busy with other bundles by now, however, and then wins every conflict.
+    fn calls_for_relay(self, is_preferred_sender: bool) -> bool {
+        match self {
+            Self::None => false,
+            Self::Recent => !is_preferred_sender,
+            Self::Current => true,
+        }
+    }
+}
+
 /// The sequencers of this node, and the way to those of the other nodes.
 pub(super) struct Delivery {
     pub(super) coordinator: Arc<Coordinator>,
@@ -280,10 +302,11 @@ impl Delivery {
         // The lease of a waiter ends soon after its sender fails to repeat it.
         let lease = if bundle.wait.is_some() { deadline.min(Instant::now() + 3 * POLL_TIME) } else { deadline };
         // A repeated bundle has probably failed at the preferred owner, so it first gets a chance here.
-        let mut is_contended = !bundle.is_repeated && coordinator.is_contended(&place.register);
+        let is_contended = !bundle.is_repeated && coordinator.is_contended(&place.register);
+        let mut contention = if is_contended { Contention::Recent } else { Contention::None };
         let mut permit = None;
         loop {
-            if let Some((node, relay)) = self.next_hop(place.owners(&view).read, bundle.relay, sender, is_contended) {
+            if let Some((node, relay)) = self.next_hop(place.owners(&view).read, bundle.relay, sender, contention) {
                 // Only that owner knows whether the bundle makes progress, so this node watches it for the sender.
                 let attempt = self.plan_attempts(place, &bundle, deadline).start_next(Instant::now());
                 let limit = attempt.map_or(TimeLimit::Unlimited, |(_, limit)| limit);
@@ -324,7 +347,7 @@ impl Delivery {
                 }
                 Response::Returned(returned) => {
                     bundle = returned;
-                    is_contended = true;
+                    contention = Contention::Current;
                 }
                 Response::LacksMemory(returned, bytes) => {
                     coverage::reached(Branch::AtomicReplyQueued);
@@ -336,14 +359,21 @@ impl Delivery {
     }
 
     /// Returns the owner to which a bundle is passed on, and the condition under which that owner passes it on again.
-    fn next_hop(&self, owners: &[NodeId], relay: Relay, sender: NodeId, is_contended: bool) -> Option<(NodeId, Relay)> {
+    fn next_hop(
+        &self,
+        owners: &[NodeId],
+        relay: Relay,
+        sender: NodeId,
+        contention: Contention,
+    ) -> Option<(NodeId, Relay)> {
         let coordinator = &self.coordinator;
+        let is_contended = contention != Contention::None;
         if relay == Relay::Never || *owners.first()? == coordinator.id && !is_contended && relay != Relay::Always {
             return None;
         }
         let preferred = *owners.iter().min_by_key(|node| fitness(coordinator, **node))?;
         if preferred != coordinator.id {
-            let is_wanted = relay == Relay::Always || is_contended && preferred != sender;
+            let is_wanted = relay == Relay::Always || contention.calls_for_relay(preferred == sender);
             return (is_wanted && fitness(coordinator, preferred) != Fitness::Unhealthy)
                 .then_some((preferred, Relay::Never));
         }
@@ -411,4 +441,16 @@ fn sequencer_error(view: &ClusterView, node: NodeId, error: PeerError) -> ServeE
 
 fn no_response(view: &ClusterView, node: NodeId) -> ServeError {
     ServeError::Uncertain(format!("the sequencer {} did not respond in time", view.name_of(node)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_lost_bundle_returns_to_its_sender() {
+        let levels = [Contention::None, Contention::Recent, Contention::Current];
+        assert_eq!(levels.map(|level| level.calls_for_relay(true)), [false, false, true]);
+        assert_eq!(levels.map(|level| level.calls_for_relay(false)), [false, true, true]);
+    }
 }
