@@ -125,6 +125,8 @@ branches! {
     ExpiredKeyChanged,
     /// A batch in an atomic namespace ran again, because another sequencer had changed the register.
     AtomicBatchRepeated,
+    /// A batch ran again, because an owner had set a fence meanwhile.
+    AtomicBatchFenced,
     /// A sequencer that could read its own store had to go back to reading a majority.
     AtomicCompletenessLost,
     /// A bundle that may have had an effect was sent again.

@@ -1,11 +1,17 @@
 //! Operations that are forwarded to an owner that fails: each gets its reply soon, and takes effect exactly once.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dynamomini::common::coverage::{self, Branch};
+use dynamomini::common::knobs::Knob;
+use dynamomini::model::version::Ballot;
 use dynamomini::types::{Consistency, Namespace, NamespacePolicy};
+use dynamomini::wire::atomic::{Bundle, Relay, Transaction};
+use dynamomini::wire::blob::Blob;
 use dynamomini::wire::gossip::MemberState;
+use dynamomini::wire::rpc::{self, Request};
 use futures_util::future::{join, join_all};
 use rand::RngExt;
 use tokio::time::{Instant, sleep};
@@ -297,10 +303,10 @@ fn bare_majority_keeps_its_sequencer() {
     });
 }
 
-/// Starts three nodes with round trips of 100 ms, and returns the node of the sequencer and the two others. The sequencer
-/// has the key `b` and the sessions of all nodes in its cache, which another sequencer would have to load.
-async fn start_warm_sequencer(simulation: Simulation) -> (Cluster, usize, Vec<usize>) {
-    let conditions = Conditions { latency: Duration::from_millis(50), ..Conditions::default() };
+/// Starts three nodes, and returns the node of the sequencer and the two others. The sequencer has the key `b` and the
+/// sessions of all nodes in its cache, which another sequencer would have to load.
+async fn start_warm_sequencer(simulation: Simulation, round_trip_ms: u64) -> (Cluster, usize, Vec<usize>) {
+    let conditions = Conditions { latency: Duration::from_millis(round_trip_ms) / 2, ..Conditions::default() };
     let setup = Setup { nodes: 3, atomic: [Namespace::default()].into(), ..Setup::default() };
     let cluster = Cluster::start_with(simulation, conditions, setup).await;
     // The nodes need this long to connect to each other.
@@ -324,7 +330,7 @@ fn late_reply_of_an_abandoned_sequencer_is_used() {
         ("SETNX b 5", Reply::Integer(0), 0, "1"),
     ] {
         simulate(1, 0.0, move |simulation| async move {
-            let (cluster, sequencer, others) = start_warm_sequencer(simulation).await;
+            let (cluster, sequencer, others) = start_warm_sequencer(simulation, 100).await;
             let client = &mut cluster.listeners.connection(others[0]);
             cluster.pause(sequencer);
             let resume = async {
@@ -346,7 +352,7 @@ fn late_reply_of_an_abandoned_sequencer_is_used() {
 #[test]
 fn late_reply_of_the_local_sequencer_is_used() {
     simulate(1, 0.0, |simulation| async move {
-        let (cluster, sequencer, others) = start_warm_sequencer(simulation).await;
+        let (cluster, sequencer, others) = start_warm_sequencer(simulation, 100).await;
         // An idle sequencer forgets its cache.
         sleep(Duration::from_secs(22)).await;
         for node in others {
@@ -359,5 +365,71 @@ fn late_reply_of_the_local_sequencer_is_used() {
         };
         assert_eq!(join_all([0, 10].map(get)).await, vec![Reply::bulk("1"); 2]);
         assert!(coverage::take().contains(&(Branch::AtomicLateReplyUsed, 1)));
+    });
+}
+
+async fn batches_at(cluster: &Cluster, nodes: &[usize]) -> Vec<f64> {
+    join_all(nodes.iter().map(|node| cluster.metric_sum(*node, "dynamomini_atomic_batches_total"))).await
+}
+
+/// Repeats a command at a node until `work` has ended, and checks that it never fails.
+async fn keep_busy<T>(cluster: &Cluster, node: usize, command: &str, work: impl Future<Output = T>) -> T {
+    let is_done = Cell::new(false);
+    let repeat = async {
+        let client = &mut cluster.listeners.connection(node);
+        while !is_done.get() {
+            let reply = client.call(command).await;
+            assert!(!reply.is_error(), "{reply}");
+        }
+    };
+    let work = async {
+        let output = work.await;
+        is_done.set(true);
+        output
+    };
+    join(repeat, work).await.1
+}
+
+/// Some of the fences arrive while the sequencer stages its changes.
+#[test]
+fn fence_starts_no_second_sequencer() {
+    simulate(1, 0.0, |simulation| async move {
+        Knob::RegisterSize.shrink(64);
+        let (cluster, sequencer, others) = start_warm_sequencer(simulation, 10).await;
+        let before = batches_at(&cluster, &others).await;
+        let fences = async {
+            let name = format!("node/n{}", others[0]);
+            for pause_ms in 100..110 {
+                sleep(Duration::from_millis(pause_ms)).await;
+                cluster.request_as(&name, sequencer, Request::Fence(Ballot::NONE)).await.unwrap();
+            }
+        };
+        keep_busy(&cluster, sequencer, &format!("SET b {}", "x".repeat(2_000)), fences).await;
+        assert!(coverage::take().iter().any(|(branch, count)| *branch == Branch::AtomicBatchFenced && *count > 0));
+        assert_eq!(batches_at(&cluster, &others).await, before);
+    });
+}
+
+/// The preferred owner repeats a bundle at another owner, while its own sequencer wins every conflict.
+#[test]
+fn losing_bundle_returns_to_its_sender() {
+    simulate(1, 0.0, |simulation| async move {
+        let (cluster, sequencer, others) = start_warm_sequencer(simulation, 10).await;
+        let bundle = Bundle {
+            namespace: Namespace::default(),
+            session: 1,
+            sequence: 1,
+            is_repeated: true,
+            relay: Relay::IfContended,
+            wait: None,
+            transactions: vec![(Transaction::Restore(Blob::copy(b"a"), Blob::copy(b"1"), None), 0)],
+            output_max: None,
+        };
+        let name = format!("node/n{sequencer}");
+        let started = Instant::now();
+        let request = cluster.request_as(&name, others[0], Request::Bundle(bundle));
+        let reply = keep_busy(&cluster, sequencer, "INCR b", request).await;
+        assert!(matches!(reply, Ok(rpc::Reply::Bundle(_))), "{reply:?}");
+        assert!(started.elapsed() < crate::listeners::COMMAND_TIMEOUT, "{:?}", started.elapsed());
     });
 }

@@ -229,6 +229,7 @@ impl Sequencer {
     async fn complete_batch(&mut self, inbox: &mpsc::Receiver<Request>) {
         let started = Instant::now();
         let meters = self.coordinator.meters.clone();
+        let fence_count = self.coordinator.replica.fence_count();
         let result = self.run_batch(inbox).await;
         self.draft.lock().batch.memory = BatchMemory::default();
         if !matches!(result, Ok(Ending::Committed)) {
@@ -267,6 +268,13 @@ impl Sequencer {
                         self.coordinator.env.rng("backoff").random_range(0.0..f64::from(self.conflicts.min(4)));
                     sleep(started.elapsed().min(self.coordinator.timeouts.replica / 4).mul_f64(factor)).await;
                 }
+            }
+            // A fence voids the acknowledgements that the batch was collecting. After an error, the senders would start
+            // another sequencer, which could only compete with this one.
+            Err(ServeError::Unavailable(_)) if self.coordinator.replica.fence_count() != fence_count => {
+                coverage::reached(Branch::AtomicBatchFenced);
+                self.batch.lock().retry(Instant::now());
+                self.batch.lock().drop_abandoned();
             }
             Err(error) => {
                 tracing::debug!(namespace = %self.place.namespace, %error, "failed to complete a batch");
