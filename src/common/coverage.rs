@@ -141,6 +141,8 @@ branches! {
     AtomicReserveUsed,
     /// A bundle stayed with its owner for more than half of its time, because that owner was making progress.
     AtomicBundleAwaited,
+    /// An owner that every majority needs got more time after it had missed a probe on a lossy link.
+    AtomicProbeRepeated,
     /// A bundle got its reply from an owner that its sender had abandoned.
     AtomicLateReplyUsed,
     /// The other clients of a node passed a slow bundle in another session.

@@ -66,6 +66,13 @@ pub(crate) fn acked_bytes(connection: &quinn::Connection) -> u64 {
     connection.congestion_state().into_any().downcast::<LossTolerant>().map_or(0, |path| path.stats.acked_total)
 }
 
+/// Returns whether the connection's current path has recently lost more than about one percent of the bytes.
+#[cfg(feature = "server")]
+pub(crate) fn loses_packets(connection: &quinn::Connection) -> bool {
+    let path = connection.congestion_state().into_any().downcast::<LossTolerant>();
+    path.is_ok_and(|path| path.stats.lost * 100 > path.stats.acked)
+}
+
 /// Creates the congestion controllers of one endpoint.
 #[derive(Debug, Clone)]
 pub(crate) struct LossTolerantConfig(Arc<CubicConfig>);

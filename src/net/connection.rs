@@ -481,6 +481,12 @@ impl Connection {
         congestion::acked_bytes(&self.0.shared.quic) + self.0.shared.reply_parts.load(Ordering::Relaxed)
     }
 
+    /// See [`congestion::loses_packets`].
+    #[cfg(feature = "server")]
+    pub(crate) fn loses_packets(&self) -> bool {
+        congestion::loses_packets(&self.0.shared.quic)
+    }
+
     /// Returns the reason why the connection no longer accepts requests, or `None` if it still does.
     pub fn end_error(&self) -> Option<NetError> {
         self.0.shared.pending.end_error()

@@ -325,6 +325,12 @@ impl Link {
         }
     }
 
+    /// Returns whether the link is up and [loses packets](Connection::loses_packets).
+    #[cfg(feature = "server")]
+    pub(crate) fn loses_packets(&self) -> bool {
+        matches!(&*self.0.core.phase.lock(), Phase::Up(connection) if connection.loses_packets())
+    }
+
     /// Returns whether the link is up and connected to `address`.
     pub fn is_at(&self, address: SocketAddr) -> bool {
         matches!(&*self.0.core.phase.lock(), Phase::Up(connection) if connection.peer().is_at(address))

@@ -433,3 +433,34 @@ fn losing_bundle_returns_to_its_sender() {
         assert!(started.elapsed() < crate::listeners::COMMAND_TIMEOUT, "{:?}", started.elapsed());
     });
 }
+
+/// The sequencer misses a probe on a link that has lost packets, while the third owner is down.
+#[test]
+fn missed_probe_on_a_lossy_link_keeps_a_bare_majority() {
+    simulate(1, 0.0, |simulation| async move {
+        let (mut cluster, sequencer, others) = start_warm_sequencer(simulation, 10).await;
+        let sender = others[0];
+        cluster.crash(others[1]);
+        let client = &mut cluster.listeners.connection(sender);
+        let set_loss =
+            |loss| cluster.network.set_both(address(sender).ip(), address(sequencer).ip(), |link| link.loss = loss);
+        set_loss(0.08);
+        for _ in 0..200 {
+            client.call(&format!("SET a {}", "x".repeat(1_000))).await;
+        }
+        set_loss(0.0);
+        // The sender forgets any probes that were lost.
+        sleep(Duration::from_secs(6)).await;
+
+        let before = batches_at(&cluster, &[sender]).await;
+        coverage::take();
+        cluster.pause(sequencer);
+        let resume = async {
+            sleep(Duration::from_millis(300)).await;
+            cluster.resume(sequencer);
+        };
+        assert_eq!(join(client.call("INCR b"), resume).await.0, Reply::Integer(2));
+        assert!(!coverage::take().contains(&(Branch::AtomicProbeRepeated, 0)));
+        assert_eq!(batches_at(&cluster, &[sender]).await, before);
+    });
+}

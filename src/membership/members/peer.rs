@@ -276,6 +276,11 @@ impl PeerSnapshot {
         self.peer.as_ref().map_or(0, |peer| peer.link.activity())
     }
 
+    /// Returns whether the path to the member has recently lost packets.
+    pub(crate) fn loses_packets(&self) -> bool {
+        self.peer.as_ref().is_some_and(|peer| peer.link.loses_packets())
+    }
+
     /// Returns whether the path to the member has turned out to carry less than a new connection assumes.
     pub(crate) fn has_slow_link(&self) -> bool {
         self.window().is_some_and(|window| (window as u64) < limits::INITIAL_WINDOW)

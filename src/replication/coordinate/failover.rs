@@ -217,13 +217,13 @@ pub(super) fn abandon(base: &NodeHandles, node: NodeId, stall: Stall) -> PeerErr
     PeerError { reason: "did not respond in time".into(), maybe_executed: true }
 }
 
-/// Drives a [`Watchdog`] for a request outside the state machine. Completes only if the owner is abandoned.
-pub(super) async fn watch(base: &NodeHandles, node: NodeId, limit: TimeLimit) -> PeerError {
+/// Drives a [`Watchdog`] for a request outside the state machine. Completes only with a reason to [`abandon`] the owner.
+pub(super) async fn watch(base: &NodeHandles, node: NodeId, limit: TimeLimit) -> Stall {
     let mut watchdog = Watchdog::new(node, base.id, limit, Instant::now());
     while let Some(timer) = watchdog.timer(probe_interval(base, node)) {
         sleep_until(timer).await;
         if let Action::Abandon(stall) = watchdog.on_timer(Instant::now(), base.peer(node).activity()) {
-            return abandon(base, node, stall);
+            return stall;
         }
         // Few requests take long enough for a probe, so its future should not enlarge all of them.
         if Box::pin(probe(base, node)).await {

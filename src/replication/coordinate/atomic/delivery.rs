@@ -206,12 +206,12 @@ impl Delivery {
         bundle.wait.is_none() && !is_fallback
     }
 
-    /// Like [`failover::watch`], but the time limit does not apply while the owner makes progress, or while every
-    /// majority needs it.
+    /// Completes only if the owner is abandoned. The time limit does not apply while the owner makes progress, or while
+    /// every majority needs it.
     async fn watch(&self, node: NodeId, bundle: &Bundle, limit: TimeLimit) -> PeerError {
         let coordinator = &self.coordinator;
         let limit = if bundle.is_poll() { TimeLimit::LongPoll } else { limit };
-        let TimeLimit::HalfUntil(deadline) = limit else { return failover::watch(coordinator, node, limit).await };
+        let TimeLimit::HalfUntil(deadline) = limit else { return self.probe_owner(node, bundle, limit).await };
         let out_of_time = async {
             let bytes: usize = bundle.transactions.iter().map(|(transaction, _)| transaction.size()).sum();
             let transfer_time =
@@ -231,8 +231,28 @@ impl Delivery {
         };
         tokio::select! {
             biased;
-            error = failover::watch(coordinator, node, TimeLimit::Unlimited) => error,
+            error = self.probe_owner(node, bundle, TimeLimit::Unlimited) => error,
             error = out_of_time => error,
+        }
+    }
+
+    /// Probes an owner, and completes only if it is abandoned for not responding.
+    async fn probe_owner(&self, node: NodeId, bundle: &Bundle, limit: TimeLimit) -> PeerError {
+        let coordinator = &self.coordinator;
+        loop {
+            let stall = failover::watch(coordinator, node, limit).await;
+            // A lossy link can stall for a probe interval. If every majority needs the owner, a second sequencer would
+            // wait for it too, and its loads and conflicts would congest the link.
+            if !coordinator.peer(node).loses_packets() || !self.is_indispensable(node, bundle) {
+                return failover::abandon(coordinator, node, stall);
+            }
+            coverage::reached(Branch::AtomicProbeRepeated);
+            let activity = coordinator.peer(node).activity();
+            let options = CallOptions::internal(coordinator.timeouts.replica);
+            let response = Box::pin(coordinator.peers.send(node, rpc::Request::Clock, options)).await;
+            if response.is_err() && coordinator.peer(node).activity() <= activity {
+                return failover::abandon(coordinator, node, stall);
+            }
         }
     }
 
