@@ -33,7 +33,8 @@ use crate::replication::merkle::Leaves;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::recovery::pairs::{co_owners, layout_sources, owned_trees, pairs};
 use crate::replication::repair::recovery::{
-    MISSED_COPY, RETRY_INTERVAL, accepted_loss, awaited, checkpoints, is_precaution, lost_hints, promises,
+    MACHINE_CRASHED, MISSED_COPY, RETRY_INTERVAL, accepted_loss, awaited, checkpoints, is_precaution, lost_hints,
+    promises,
 };
 use crate::replication::repair::sync::records::{LeafRange, LeafRecord, walk};
 use crate::replication::repair::sync::{DescentResult, Pair, Purpose, descend, sync_pairs};
@@ -379,8 +380,8 @@ impl<'a> CatchUp<'a> {
 /// Checks whether catching up needs an owner. An owner that is down may hold the only other copy of a write that this
 /// node has lost, so it is needed until it is given up.
 ///
-/// A precaution soon stops waiting for an owner that is down, is distant or cannot read, because that owner's requests may
-/// need this node for their quorum.
+/// A precaution soon stops waiting for an owner that is down, is distant, cannot read or may be stalled, because requests
+/// may need this node for their quorum.
 fn is_needed(repairer: &Repairer, owner: NodeId, began: Instant) -> bool {
     if *repairer.recovery.dispensable.lock() == Some(owner) {
         return false;
@@ -389,9 +390,25 @@ fn is_needed(repairer: &Repairer, owner: NodeId, began: Instant) -> bool {
     if is_overdue_precaution(repairer, began) {
         return can_exchange(repairer, owner)
             && peer.storage() != StorageHealth::Down
-            && !peer.is_distant(repairer.replica_timeout);
+            && !peer.is_distant(repairer.replica_timeout)
+            && !may_be_stalled(repairer, owner);
     }
     peer.is_connected() || !awaited::is_given_up(repairer, owner)
+}
+
+/// Checks whether an owner is catching up and may itself be waiting for a member that is down, in which case it offers
+/// no records. Only a node that has all of its own writes does without that owner, and only if another member serves
+/// reads.
+fn may_be_stalled(base: &NodeHandles, owner: NodeId) -> bool {
+    if base.replica.gate().catching_up() != Some(MACHINE_CRASHED)
+        || base.peer(owner).storage() != StorageHealth::CatchingUp
+    {
+        return false;
+    }
+    let view = base.view();
+    let absent = view.catalog().absent_member();
+    let is_awaited = |member: NodeId| Some(member) != absent && !base.peer(member).is_connected();
+    view.others().any(is_awaited) && view.others().any(|member| base.peer(member).accepts(Access::Read))
 }
 
 /// Checks whether an owner is connected, and is not known to reject every exchange.
