@@ -9,6 +9,7 @@ use dynamomini::model::record;
 use dynamomini::model::version::Ballot;
 use dynamomini::storage::{DiskFaults, Durability};
 use dynamomini::types::Namespace;
+use dynamomini::wire::backup::{BackupRequest, RecordsPageRequest};
 use dynamomini::wire::blob::Blob;
 use dynamomini::wire::consensus::{Prepare, Prepared};
 use dynamomini::wire::rpc::{Reply, Request, StorageKeyRef};
@@ -16,6 +17,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::atomic::{run, stored};
+use crate::atomic_restore::start_snapshot;
 use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
 use crate::replicas::{difference, records};
@@ -530,5 +532,25 @@ fn medium_change_stays_out_of_the_register_on_a_slow_link() {
         assert_eq!(reply, "60000");
         sleep(DRAIN_TIME).await;
         assert_copies(received(&cluster).await - before, 60_000, 2);
+    });
+}
+
+/// The page takes longer than a replica timeout.
+#[test]
+fn slow_page_of_a_backup_starts_no_second_sequencer() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, atomic(3)).await;
+        let node = sequencer(&cluster).await % 3 + 1;
+        let client = &mut cluster.listeners.connection(node);
+        assert_eq!(run(client, "SETRANGE large 199999 x").await, "200000");
+        sleep(DRAIN_TIME).await;
+        let snapshot = start_snapshot(&cluster.client(1).await, &Namespace::default()).await.unwrap();
+        let before = cluster.counter(node, "atomic_batches").await;
+
+        let page = RecordsPageRequest { namespace: Namespace::default(), cursor: None, r: None, digest_only: false };
+        let request = Request::Backup(BackupRequest::SnapshotPage(snapshot, page));
+        cluster.request_as("admin/backup", node, request).await.unwrap();
+        assert_eq!(run(client, "INCR small").await, "1");
+        assert_eq!(cluster.counter(node, "atomic_batches").await, before);
     });
 }

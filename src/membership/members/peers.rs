@@ -507,6 +507,9 @@ impl Peers {
     pub(crate) async fn send(&self, node: NodeId, request: Request, options: CallOptions) -> Result<Reply, PeerError> {
         let peer = self.receiver(node, &request)?;
 
+        // A page of whole records can take longer than its timeout on a slow link. If the peer is active meanwhile, it must
+        // keep its rank, or this node would compete with its sequencers and proposers.
+        let activity = matches!(request, Request::FetchPage(_)).then(|| peer.link.activity());
         let mut traced = Traced { trace: options.trace, layout: options.layout, request };
         let connection = peer.link.connection_with_protocol(traced.request.protocol(), options.deadline).await?;
         let trailer = fields::trailer(&mut traced, connection.peer().protocol());
@@ -518,7 +521,9 @@ impl Peers {
 
         if let Err(error @ NetError::Unanswered { .. }) = &response {
             tracing::debug!(request = %options.trace, %node, %error, "no response from peer");
-            peer.avoid();
+            if activity.is_none_or(|activity| peer.link.activity() <= activity) {
+                peer.avoid();
+            }
         }
         let response = response?;
         peer.silent.clear();
