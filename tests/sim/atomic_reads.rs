@@ -84,6 +84,27 @@ fn uncached_keys_and_listings_take_no_round_trips() {
 }
 
 #[test]
+fn new_sequencer_loads_all_levels_of_a_collection_at_once() {
+    simulate(3, 0.0, |simulation| async move {
+        Knob::PageSize.shrink(16);
+        let cluster = start(simulation, Setup { nodes: 3, cache_bytes: 0, ..Setup::default() }).await;
+        fill(&mut cluster.listeners.connection(1), "ZADD z", "{} m{}", 2_000).await;
+
+        let mut fewest = f64::MAX;
+        for node in cluster.running() {
+            // An idle sequencer stops after 20 s.
+            sleep(Duration::from_secs(30)).await;
+            let started = Instant::now();
+            let rank = run(&mut cluster.listeners.connection(node), "ZRANK z m700").await;
+            assert_eq!(rank, "700");
+            fewest = fewest.min(started.elapsed().div_duration_f64(ROUND_TRIP));
+        }
+        // The sequencer reads the register, loads the pages, and reads the register again.
+        assert!(fewest < 3.5, "the command takes {fewest:.1} round trips");
+    });
+}
+
+#[test]
 fn sequencer_that_has_missed_changes_reads_a_majority() {
     simulate(2, 0.0, |simulation| async move {
         let cluster = start(simulation, Setup { nodes: 3, ..Setup::default() }).await;

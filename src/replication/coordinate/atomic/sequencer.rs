@@ -230,6 +230,7 @@ impl Sequencer {
         let started = Instant::now();
         let meters = self.coordinator.meters.clone();
         let fence_count = self.coordinator.replica.fence_count();
+        let reads_register = self.context.is_none();
         let result = self.run_batch(inbox).await;
         self.draft.lock().batch.memory = BatchMemory::default();
         if !matches!(result, Ok(Ending::Committed)) {
@@ -258,12 +259,14 @@ impl Sequencer {
                 meters.atomic_conflicts.increment();
                 self.batch.lock().retry(Instant::now());
                 self.batch.lock().drop_abandoned();
-                // The first conflict may only mean that another owner has been the sequencer for a while.
-                self.conflicts += 1;
-                if self.conflicts > 1 {
-                    // A busy sequencer can win every time, so the requests must not wait for this one.
+                // A register from an earlier batch may have been replaced long ago. Otherwise, another sequencer is running
+                // now. It can win every time, so the requests must not wait for this one.
+                if reads_register {
                     self.coordinator.mark_contended(&self.place.register);
                     self.batch.lock().hand_back();
+                }
+                self.conflicts += 1;
+                if self.conflicts > 1 {
                     let factor =
                         self.coordinator.env.rng("backoff").random_range(0.0..f64::from(self.conflicts.min(4)));
                     sleep(started.elapsed().min(self.coordinator.timeouts.replica / 4).mul_f64(factor)).await;
@@ -298,10 +301,13 @@ impl Sequencer {
 
         // This comes first, because reading the register may have to complete a write on full owners.
         let space = self.space.check(&coordinator, &self.place, &storage.view).await;
+        let mut last_read_time = Duration::ZERO;
         let context = match self.context.take() {
             Some(context) => context,
             None => {
+                let started = Instant::now();
                 let (value, context) = storage.read_register().await?;
+                last_read_time = started.elapsed();
                 let mut register = value.as_ref().map_or_else(|| Ok(Register::default()), Register::decode)?;
                 self.resolve(&storage, &mut register).await?;
                 self.repeat_notifications(&register)?;
@@ -325,12 +331,14 @@ impl Sequencer {
         }
         let mut chain = LoadChain::new(coordinator.timeouts.replica);
         loop {
-            match self.run_transactions(&environment, deadline).await? {
+            let prefers_disk = storage.is_disk_faster(last_read_time);
+            match self.run_transactions(&environment, prefers_disk, deadline).await? {
                 Pause::Done => break,
                 Pause::Load { required } => {
                     let started = Instant::now();
                     self.load(&storage, required).await?;
-                    if chain.add(started.elapsed()) && fitness(&coordinator, coordinator.id) == Fitness::Healthy {
+                    last_read_time = started.elapsed();
+                    if chain.add(last_read_time) && fitness(&coordinator, coordinator.id) == Fitness::Healthy {
                         self.progress.record(&self.place.namespace);
                     }
                 }
@@ -588,14 +596,20 @@ impl Sequencer {
         })
     }
 
-    async fn run_transactions(&self, environment: &Environment, deadline: Instant) -> Result<Pause, ServeError> {
-        let is_on_worker = self.batch.lock().is_expensive(environment);
+    async fn run_transactions(
+        &self,
+        environment: &Environment,
+        prefers_disk: bool,
+        deadline: Instant,
+    ) -> Result<Pause, ServeError> {
+        let is_on_worker = prefers_disk || self.batch.lock().is_expensive(environment);
         {
             // Most batches find all their keys without guesses, and would only read the local records twice.
             let batch = &mut self.draft.lock().batch;
             if is_on_worker || batch.loaded_bytes > 0 {
                 let Self { coordinator, place, .. } = self;
-                batch.guesser = Some(Box::new(LocalRecords::new(coordinator.clone(), place.clone(), is_on_worker)));
+                let records = LocalRecords::new(coordinator.clone(), place.clone(), is_on_worker, prefers_disk);
+                batch.guesser = Some(Box::new(records));
             }
         }
         if !is_on_worker {

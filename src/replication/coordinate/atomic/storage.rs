@@ -25,6 +25,7 @@ use crate::replication::coordinate::atomic::completeness::Completeness;
 use crate::replication::coordinate::atomic::draft::{Guesser, PartialEntry, TransactionState};
 use crate::replication::coordinate::atomic::flushed::Flushed;
 use crate::replication::coordinate::atomic::listing::{self, Buckets};
+use crate::replication::coordinate::consensus::Fitness;
 use crate::replication::coordinate::read_level::{ReadLevel, ReadMode};
 use crate::replication::coordinate::scope::{OwnedScope, StageTimings};
 use crate::replication::coordinate::{
@@ -65,6 +66,8 @@ const RUNS_BEFORE_SERVER_GUESSES: usize = 16;
 /// A run may wait for that server as long as all earlier runs have taken, or for this time. A chain thus needs few runs,
 /// and keys that form no chain, which are loaded faster together, at most double the time.
 const SERVER_GUESS_TIME_MIN: Duration = Duration::from_millis(50);
+/// The round trip from which reading a majority takes much longer than several reads from a disk.
+const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(20);
 /// Stands for the request of a change that no native client has sent.
 const NO_REQUEST: RequestId = RequestId { client: 0, sequence: 0 };
 
@@ -152,6 +155,21 @@ impl Storage {
     fn majority(&self) -> Result<[Quorum; 2], ServeError> {
         let Self { place, view, .. } = self;
         Ok(consensus::majority(view, &place.namespace, policy(view, &place.namespace)?, place.owners(view)))
+    }
+
+    /// Checks whether guesses from the disk would save time, given the duration of the batch's latest read. Without them,
+    /// each level of a collection takes another round trip.
+    pub(super) fn is_disk_faster(&self, last_read_time: Duration) -> bool {
+        let Self { coordinator, place, view, .. } = self;
+        if last_read_time < DISTANT_ROUND_TRIP || consensus::fitness(coordinator, coordinator.id) != Fitness::Healthy {
+            return false;
+        }
+        let is_near = |node: &&NodeId| {
+            let peer = coordinator.peer(**node);
+            **node == coordinator.id || peer.is_connected() && peer.rtt().is_some_and(|rtt| rtt < DISTANT_ROUND_TRIP)
+        };
+        let owners = place.owners(view).read;
+        owners.iter().filter(is_near).count() <= owners.len() / 2
     }
 
     async fn read(&self, key: &StorageKey, level: ReadLevel) -> Result<Siblings, ServeError> {
@@ -450,13 +468,21 @@ pub(super) struct LocalRecords {
     place: Arc<Place>,
     /// Whether the transactions run on a worker thread, which may wait for the disk.
     is_on_worker: bool,
+    /// Whether even the first run of a transaction waits for the disk.
+    prefers_disk: bool,
     /// The time for which this run has waited for a Redis server.
     server_time: Cell<Duration>,
 }
 
 impl LocalRecords {
-    pub(super) fn new(coordinator: Arc<Coordinator>, place: Arc<Place>, is_on_worker: bool) -> Self {
-        Self { coordinator, place, is_on_worker, server_time: Cell::default() }
+    pub(super) fn new(
+        coordinator: Arc<Coordinator>,
+        place: Arc<Place>,
+        is_on_worker: bool,
+        prefers_disk: bool,
+    ) -> Self {
+        debug_assert!(is_on_worker || !prefers_disk, "a network thread never waits for the disk");
+        Self { coordinator, place, is_on_worker, prefers_disk, server_time: Cell::default() }
     }
 }
 
@@ -475,7 +501,8 @@ impl Guesser for LocalRecords {
         let storage_key = self.coordinator.locator.locate(&self.place.keyspace, key).storage_key;
         let replica = &self.coordinator.replica;
         let earlier_runs = transaction.earlier_runs;
-        let mut state = replica.peek(&storage_key, self.is_on_worker && earlier_runs >= RUNS_BEFORE_DISK_GUESSES);
+        let may_block = self.prefers_disk || self.is_on_worker && earlier_runs >= RUNS_BEFORE_DISK_GUESSES;
+        let mut state = replica.peek(&storage_key, may_block);
         let time_left = transaction.earlier_time.max(SERVER_GUESS_TIME_MIN).saturating_sub(self.server_time.get());
         if state.is_none() && self.is_on_worker && earlier_runs >= RUNS_BEFORE_SERVER_GUESSES && !time_left.is_zero() {
             let started = Instant::now();
