@@ -178,9 +178,12 @@ fn recipients(base: &NodeHandles, view: &ClusterView, tree: TreeId) -> Option<Ve
 /// Hands a tree over to its owners and then deletes its records. Returns whether the tree is now empty, apart from
 /// records that are kept for a member that is unavailable.
 async fn clean_up(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: TreeId) -> bool {
-    let Some(owners) = recipients(rebalancer, view, tree) else { return false };
+    let Some(mut owners) = recipients(rebalancer, view, tree) else { return false };
     coverage::reached_if(owners.len() < Owners::of(view, tree).read.len(), Branch::HandoverWithoutAllOwners);
 
+    // Each owner reserves the partition for this node for a few seconds. Without a common order, two nodes that hand over
+    // trees of one partition could keep reserving an owner that the other one needs.
+    owners.sort_unstable();
     let root_before = rebalancer.replica.current_root(tree);
     for owner in owners {
         if sync::sync_pair(&rebalancer.repairer, Purpose::HandOver, (tree, owner)).await.is_err() {
