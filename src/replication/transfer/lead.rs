@@ -145,7 +145,7 @@ impl Leader {
             Progress::Enforce(_) if self.enforce_after.is_some_and(|after| Instant::now() < after) => {}
             Progress::Enforce(members) => self.request_enforcement(rebalancer, layout.version, members).await,
             Progress::Wait(mut obstacles) => {
-                // The change continues by itself after the grace period, so do not advise removing the member.
+                // The change continues automatically after the grace period, so do not advise removing the member.
                 obstacles.retain(|obstacle| !(can_continue && matches!(obstacle, Obstacle::OwnerDown(_))));
                 rebalancer.ownership.set_obstacles(obstacles);
             }

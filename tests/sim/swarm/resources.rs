@@ -83,7 +83,7 @@ pub(super) async fn check_activity(cluster: &Cluster, nodes: &[usize]) -> Vec<Vi
 /// Checks that an idle node of a healthy cluster holds nothing on behalf of earlier requests or faults.
 pub(super) async fn check_leaks(cluster: &Cluster, node: usize, idle_since: Instant) -> Vec<Violation> {
     let mut leaks = excess_tasks(cluster, node, idle_since).await;
-    // Unlike a leaked task, one that is finishing a request or closing a connection ends by itself.
+    // A task that is finishing a request or closing a connection ends soon, whereas a leaked one stays.
     while !leaks.is_empty() && idle_since.elapsed() <= LINGER_MAX {
         sleep(QUIET_TIME).await;
         leaks = excess_tasks(cluster, node, idle_since).await;
