@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import redis
-from processes import dev_cluster, output, server, wait_until
+from processes import dev_cluster, has_replicas, output, query, redis_server, wait_until
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 from table import Table
@@ -30,10 +30,11 @@ WRITE_INTERVAL_SECONDS = 0.05
 CLIENT_TIMEOUT_SECONDS = 1
 # The time after which Redis Cluster and Sentinel consider a server down. It is the value in the tutorials of both.
 REDIS_DOWN_AFTER_MS = 5_000
-# The writers run before, during and after the fault for these times.
-BEFORE_SECONDS, FAULT_SECONDS, AFTER_SECONDS = 3, 20, 15
+# The writers run for these times before and during the fault.
+BEFORE_SECONDS, FAULT_SECONDS = 3, 15
+# The time for which they continue after each fault. Sentinel needs over 10 s to demote a primary that was cut off.
+AFTER_SECONDS = {"Killed": 0, "Frozen": 5, "Cut off": 15}
 
-FAULTS = ["Killed", "Frozen", "Cut off"]
 HOSTS = ["127.0.0.11", "127.0.0.12", "127.0.0.13"]
 SERVICE = "benchmark"
 CLIENT_ERRORS = (redis.RedisError, redis.exceptions.RedisClusterException)
@@ -83,29 +84,9 @@ def dynamomini(program: Path, directory: Path, is_atomic: bool) -> Iterator[Syst
         yield System(connect, [nodes[0]["pid"]], [f"udp sport {{ {ports} }}", f"udp dport {{ {ports} }}"])
 
 
-def redis_server(
-    stack: contextlib.ExitStack, directory: Path, host: str, port: int, lines: list[str], *flags: str
-) -> int:
-    """Starts a Redis server with these lines in its configuration, and returns its process ID."""
-    directory = directory / f"{host}-{port}"
-    directory.mkdir()
-    common = [f"bind {host}", f"bind-source-addr {host}", f"port {port}", f"dir {directory}", "protected-mode no"]
-    (directory / "redis.conf").write_text("\n".join(common + lines) + "\n")
-    ready = "+monitor" if flags else "Ready to accept"
-    return stack.enter_context(server(["redis-server", directory / "redis.conf", *flags], directory / "log", ready)).pid
-
-
 def redis_links() -> list[str]:
     victim, others = HOSTS[0], f"{{ {HOSTS[1]}, {HOSTS[2]} }}"
     return [f"ip saddr {victim} ip daddr {others}", f"ip saddr {others} ip daddr {victim}"]
-
-
-def query(host: str, port: int, *command: str) -> str:
-    return output("redis-cli", "-h", host, "-p", str(port), *command)
-
-
-def has_replicas(host: str, port: int, count: int) -> bool:
-    return query(host, port, "info", "replication").count("state=online") == count
 
 
 @contextlib.contextmanager
@@ -150,7 +131,7 @@ def redis_cluster(directory: Path) -> Iterator[System]:
 
 SYSTEMS: dict[str, Callable[[Path, Path], contextlib.AbstractContextManager[System]]] = {
     "DynamoMini": lambda program, directory: dynamomini(program, directory, False),
-    "DynamoMini, atomic namespace": lambda program, directory: dynamomini(program, directory, True),
+    "DynamoMini, atomic": lambda program, directory: dynamomini(program, directory, True),
     "Redis Sentinel": lambda _, directory: redis_sentinel(directory),
     "Redis Cluster": lambda _, directory: redis_cluster(directory),
 }
@@ -204,7 +185,7 @@ def run_case(program: Path, name: str, fault: str) -> dict[str, str]:
     with tempfile.TemporaryDirectory() as directory, SYSTEMS[name](program, Path(directory)) as system:
         # The first write waits until the namespace is atomic.
         wait_until("a write succeeds", lambda: write(system, WRITERS, time.monotonic() + 0.01).acknowledged)
-        until = time.monotonic() + BEFORE_SECONDS + FAULT_SECONDS + AFTER_SECONDS
+        until = time.monotonic() + BEFORE_SECONDS + FAULT_SECONDS + AFTER_SECONDS[fault]
         with ThreadPoolExecutor(WRITERS) as pool:
             writers = [pool.submit(write, system, writer, until) for writer in range(WRITERS)]
             time.sleep(BEFORE_SECONDS)
@@ -231,7 +212,7 @@ def measure(program: Path) -> Table:
         print(row, file=sys.stderr)
         return row
 
-    return [isolated(name, fault) for fault in FAULTS for name in SYSTEMS]
+    return [isolated(name, fault) for fault in AFTER_SECONDS for name in SYSTEMS]
 
 
 if __name__ == "__main__":

@@ -8,13 +8,11 @@ import time
 import urllib.request
 from pathlib import Path
 
-from processes import dev_cluster, output, server, wait_until
+from processes import DEPLOYED, dev_cluster, output, server, wait_until
 from table import Table
 
-SIZES = [0, 1_000_000, 10_000_000]
+SIZES = [0, 1_000_000, 3_000_000]
 VALUE_BYTES = 100
-# The default. `dev` would otherwise choose a larger cache.
-CACHE = "storage.cache_mib=256"
 
 
 def resident_mib(pid: int) -> str:
@@ -31,7 +29,7 @@ def is_ready(admin: str) -> bool:
 
 def measure_size(program: Path, directory: Path, keys: int) -> dict[str, str]:
     client = directory / "cluster/client.toml"
-    with dev_cluster(program, directory, 1, [CACHE]) as [node]:
+    with dev_cluster(program, directory, 1, []) as [node]:
         if keys > 0:
             output(program, "bench", "load", "--config", client, "--keys", str(keys), "--value-size", str(VALUE_BYTES))
         row = {"Keys": str(keys), "Memory after loading (MiB)": resident_mib(node["pid"])}
@@ -40,7 +38,8 @@ def measure_size(program: Path, directory: Path, keys: int) -> dict[str, str]:
     seconds = []
     for _ in range(2):
         started = time.monotonic()
-        command: list[str | Path] = [program, "node", "--config", node["config"], f"--set={CACHE}"]
+        command: list[str | Path] = [program, "node", "--config", node["config"]]
+        command += [f"--set={setting}" for setting in DEPLOYED]
         with server(command, directory / "node.log", "") as process:
             wait_until("the node is ready", lambda: is_ready(node["admin"]))
             seconds.append(f"{time.monotonic() - started:.1f}")

@@ -1,8 +1,8 @@
 """Runs the benchmarks on a release build, and writes their figures to docs/reference/benchmarks.md and README.md.
 
-It needs root, redis-server, iproute2 and nftables, and an otherwise idle machine. The sections take 40 minutes
-together. Results are kept in target/benchmarks for each commit of the program, so an
-interrupted run resumes. The documents never mix commits: a section without a result is shown as not measured.
+It needs root, Redis, iproute2 and nftables, and an otherwise idle machine. The two rehearsals take half an hour, and the
+other sections about 25 minutes. Results are kept in target/benchmarks for each commit of the program, so an interrupted
+run resumes. The documents never mix commits: a section without a result is shown as not measured.
 """
 
 import argparse
@@ -13,20 +13,43 @@ import re
 import shutil
 import subprocess
 import sys
+import time
+import traceback
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
+import failures
+import footprint
+import network
+import rehearsal
+import throughput
 from plots import PLOTS
 from processes import output
-from sections import PROGRAM, SECTIONS, TARGET, Tables
-from table import row_with, to_markdown
+from table import Table, row_with, to_markdown
 
+TARGET = Path(os.environ.get("CARGO_TARGET_DIR", "target")).resolve()
 DOCUMENTS = [Path("docs/reference/benchmarks.md"), Path("README.md")]
 # The files from which the program is built.
 SOURCES = ["src", "build.rs", "Cargo.toml", "Cargo.lock"]
 BLOCK = re.compile(r"(<!-- benchmark: ([a-z-]+) -->\n).*?(<!-- end of benchmark -->)", re.DOTALL)
 
+# Each section measures the program, and returns the table for the block of the same name. The rehearsals share a block.
+SECTIONS: dict[str, Callable[[Path], Table]] = {
+    "requests": throughput.requests,
+    "pipelines": throughput.pipelines,
+    "commands": throughput.commands,
+    "cache": throughput.beyond_cache,
+    "nodes": throughput.cluster_sizes,
+    "failures": failures.measure,
+    "loss": network.loss,
+    "links": network.links,
+    "footprint": footprint.measure,
+    **{f"rehearsal-{engine}": partial(rehearsal.measure, engine=engine) for engine in rehearsal.ENGINES},
+}
 
-def describe_run(commit: str) -> str:
+
+def describe_run(program: Path, commit: str) -> str:
     model = re.search(r"^model name\s*: (.*)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
     memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
     file_system = output(
@@ -34,38 +57,36 @@ def describe_run(commit: str) -> str:
     ).split()[0]
     redis = output("redis-server", "--version").split("v=")[1].split()[0]
     machine = f"{os.cpu_count()} cores ({model[1] if model else platform.machine()}), {memory:.0f} GiB of memory and {file_system}"
-    return f"- **Program:** {output(PROGRAM, '--version').strip()} at commit `{commit}`, compared with Redis {redis}.\n- **Machine:** {machine}."
+    return f"- **Program:** {output(program, '--version').strip()} at commit `{commit}`, compared with Redis {redis}.\n- **Machine:** {machine}."
 
 
-def headline(tables: Tables) -> str:
+def headline(tables: dict[str, Table]) -> str:
     """Returns the figures of the README."""
     table = []
-    for name, system in [
-        ("DynamoMini", "DynamoMini"),
-        ("Redis Cluster, equally durable", "Redis Cluster, durable"),
-        ("Redis Cluster, in memory with `WAIT 1`", "Redis Cluster, typical"),
-    ]:
-        put, get = (
-            row_with(tables["requests"], {"System": system, "Operation": operation, "In flight": "64"})
-            for operation in ["put", "get"]
-        )
+    for system in ["DynamoMini", "Redis, synced", "Redis, in memory"]:
+        write = row_with(tables["requests"], {"System": system, "Operation": "`SET`"})
+        read = row_with(tables["requests"], {"System": system, "Operation": "`GET`"})
         table.append(
             {
-                "System": name,
-                "Writes/s": put["Operations/s"],
-                "Write p99 (ms)": put["p99 (ms)"],
-                "Reads/s": get["Operations/s"],
+                "System": system,
+                "Writes/s": write["Operations/s"],
+                "Write p99 (ms)": write["p99 (ms)"],
+                "Reads/s": read["Operations/s"],
             }
         )
     ours, theirs = (
         row_with(tables["failures"], {"System": system, "Fault": "Killed"})["Longest stall (s)"]
-        for system in ["DynamoMini", "Redis Cluster"]
+        for system in ["DynamoMini", "Redis Sentinel"]
     )
-    return f"{to_markdown(table)}\n\nWhen a node was killed, clients waited up to {ours} s. With Redis Cluster, they waited up to {theirs} s."
+    return f"{to_markdown(table)}\n\nWhen a node was killed, clients waited up to {ours} s. With Redis Sentinel, they waited up to {theirs} s."
 
 
-def publish(commit: str, tables: Tables) -> None:
-    blocks = {name: to_markdown(table) for name, table in tables.items()} | {"run": describe_run(commit)}
+def publish(run: str, tables: dict[str, Table]) -> None:
+    blocks = {name: to_markdown(table) for name, table in tables.items()} | {"run": run}
+    engines = [engine for engine in rehearsal.ENGINES if f"rehearsal-{engine}" in tables]
+    if engines:
+        columns = {engine: tables[f"rehearsal-{engine}"][0] for engine in engines}
+        blocks["rehearsal"] = to_markdown(rehearsal.side_by_side(columns))
     if {"requests", "failures"} <= tables.keys():
         blocks["headline"] = headline(tables)
     for name in PLOTS.keys() & tables.keys():
@@ -80,33 +101,76 @@ def publish(commit: str, tables: Tables) -> None:
         document.write_text(BLOCK.sub(fill, document.read_text()))
 
 
-def main() -> None:
+def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="benches/report/run", description=__doc__)
     parser.add_argument("sections", nargs="*", help=f"the sections to run (default: {' '.join(SECTIONS)})")
     parser.add_argument(
         "--again", action="store_true", help="replace the results that these sections have for this commit"
     )
+    parser.add_argument(
+        "--program",
+        type=Path,
+        help="use this result of `cargo build --release` for the current source instead of building; netlab must be next to it",
+    )
+    parser.add_argument(
+        "--rehearsal",
+        type=Path,
+        action="append",
+        default=[],
+        metavar="FILE",
+        help="use this output of `benches/rehearsal/run --json` for the same program instead of rehearsing; may be repeated",
+    )
     options = parser.parse_args()
     if unknown := set(options.sections) - SECTIONS.keys():
         parser.error(f"unknown sections: {', '.join(sorted(unknown))}")
-    if missing := [tool for tool in ["redis-server", "redis-cli", "ip", "nft"] if not shutil.which(tool)]:
-        sys.exit(f"error: install {', '.join(missing)} first")
+    options.sections = options.sections or list(SECTIONS)
+    return options
+
+
+def main() -> None:
+    options = parse_arguments()
+    program = (options.program or TARGET / "release/dynamomini").absolute()
     if output("git", "status", "--porcelain", "--", *SOURCES):
         sys.exit("error: the source has uncommitted changes; commit them, so that the figures can name their commit")
+    tools = ["redis-server", "redis-cli", "redis-benchmark", "ip", "nft"]
+    if options.program:
+        tools.append(str(program))
+        if {"loss", "links"} & set(options.sections):
+            tools.append(str(network.lab_program(program)))
+    if missing := [tool for tool in tools if not shutil.which(tool)]:
+        sys.exit(f"error: failed to find {', '.join(missing)}")
 
     commit = output("git", "log", "-1", "--format=%h", "--", *SOURCES).strip()
     results = TARGET / "benchmarks" / commit
     results.mkdir(parents=True, exist_ok=True)
-    subprocess.run(["cargo", "build", "--locked", "--release", "--bins"], check=True)
-    for name in options.sections or SECTIONS:
-        if options.again or not (results / f"{name}.json").exists():
-            print(f"== {name}", file=sys.stderr)
-            (results / f"{name}.json").write_text(json.dumps(SECTIONS[name]()))
+    pending = [name for name in options.sections if options.again or not (results / f"{name}.json").exists()]
+    for path in options.rehearsal:
+        try:
+            report = rehearsal.parse(path.read_text())
+        except (OSError, ValueError) as error:
+            sys.exit(f"error: failed to read {path}: {error}")
+        section = f"rehearsal-{report['engine']}"
+        (results / f"{section}.json").write_text(json.dumps([rehearsal.to_column(report)]))
+        pending = [name for name in pending if name != section]
+    if not options.program:
+        subprocess.run(["cargo", "build", "--locked", "--release", "--bins"], check=True)
 
-    publish(
-        commit, {name: table for path in results.glob("*.json") for name, table in json.loads(path.read_text()).items()}
-    )
+    failed = []
+    for name in pending:
+        print(f"== {name}", file=sys.stderr)
+        began = time.monotonic()
+        try:
+            (results / f"{name}.json").write_text(json.dumps(SECTIONS[name](program)))
+        except (OSError, RuntimeError, ValueError, subprocess.CalledProcessError):
+            # The other sections do not depend on this one, so the idle machine is not wasted.
+            traceback.print_exc()
+            failed.append(name)
+        print(f"== {name} took {time.monotonic() - began:.0f} s", file=sys.stderr)
+
+    publish(describe_run(program, commit), {path.stem: json.loads(path.read_text()) for path in results.glob("*.json")})
     print(f"updated {' and '.join(map(str, DOCUMENTS))}", file=sys.stderr)
+    if failed:
+        sys.exit(f"error: these sections have failed: {' '.join(failed)}")
 
 
 if __name__ == "__main__":

@@ -27,11 +27,11 @@ def bars(axes: Axes, rows: Table, column: str, title: str) -> None:
 
 def requests(table: Table) -> Figure:
     figure = Figure(figsize=(10, 3.8), layout="constrained")
-    figure.suptitle("64 requests in flight")
-    for line, operation in zip(figure.subplots(2, 3, sharey=True), ["put", "get"], strict=True):
-        rows = [row for row in table if (row["Operation"], row["In flight"]) == (operation, "64")]
+    figure.suptitle("redis-benchmark with 64 connections")
+    for line, operation in zip(figure.subplots(2, 3, sharey=True), ["SET", "GET"], strict=True):
+        rows = [row for row in table if row["Operation"] == f"`{operation}`"]
         for axes, column in zip(line, ["Operations/s", "p99 (ms)", "Server CPU (µs)"], strict=True):
-            bars(axes, rows, column, f"{operation.capitalize()}: {column}")
+            bars(axes, rows, column, f"{operation}: {column}")
     return figure
 
 

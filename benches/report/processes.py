@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import Any
 
 TIMEOUT_SECONDS = 300
+# The defaults of a deployed node. `dev` would choose larger packets, which suit only loopback, and a larger cache.
+DEPLOYED = ["net.mtu_max=1452", "storage.cache_mib=256"]
 
 
 def output(*command: str | Path) -> str:
@@ -42,17 +44,33 @@ def server(command: list[str | Path], log: Path, ready: str) -> Iterator[subproc
 
 
 @contextlib.contextmanager
-def dev_cluster(program: Path, directory: Path, nodes: int, settings: list[str]) -> Iterator[list[dict[str, Any]]]:
+def dev_cluster(
+    program: Path, directory: Path, nodes: int, settings: list[str], engine: str = "embedded"
+) -> Iterator[list[dict[str, Any]]]:
     """Runs `dynamomini dev`, and yields the nodes as `cluster.json` describes them."""
-    command: list[str | Path] = [
-        program,
-        "dev",
-        "--nodes",
-        str(nodes),
-        "--dir",
-        directory / "cluster",
-        "--base-port",
-        "23400",
-    ]
-    with server([*command, "--", *(f"--set={setting}" for setting in settings)], directory / "dev.log", "\nready"):
+    command: list[str | Path] = [program, "dev", "--nodes", str(nodes), "--storage", engine]
+    command += ["--dir", directory / "cluster", "--base-port", "23400", "--"]
+    values = dict(setting.split("=", 1) for setting in DEPLOYED + settings)
+    command += [f"--set={key}={value}" for key, value in values.items()]
+    with server(command, directory / "dev.log", "\nready"):
         yield json.loads((directory / "cluster/cluster.json").read_text())["nodes"]
+
+
+def redis_server(
+    stack: contextlib.ExitStack, directory: Path, host: str, port: int, lines: list[str], *flags: str
+) -> int:
+    """Starts a Redis server with these lines in its configuration, and returns its process ID."""
+    directory = directory / f"{host}-{port}"
+    directory.mkdir()
+    common = [f"bind {host}", f"bind-source-addr {host}", f"port {port}", f"dir {directory}", "protected-mode no"]
+    (directory / "redis.conf").write_text("\n".join(common + lines) + "\n")
+    ready = "+monitor" if flags else "Ready to accept"
+    return stack.enter_context(server(["redis-server", directory / "redis.conf", *flags], directory / "log", ready)).pid
+
+
+def query(host: str, port: int, *command: str) -> str:
+    return output("redis-cli", "-h", host, "-p", str(port), *command)
+
+
+def has_replicas(host: str, port: int, count: int) -> bool:
+    return query(host, port, "info", "replication").count("state=online") == count

@@ -17,13 +17,6 @@ def row_with(table: Table, cells: dict[str, str]) -> dict[str, str]:
     return row
 
 
-def from_markdown(text: str) -> Table:
-    lines = [
-        [cell.strip() for cell in line.strip("|").split("|")] for line in text.splitlines() if line.startswith("|")
-    ]
-    return [dict(zip(lines[0], line, strict=True)) for line in lines[2:]]
-
-
 def from_tsv(path: Path) -> Table:
     with path.open(encoding="utf-8") as file:
         return list(csv.DictReader(file, delimiter="\t"))

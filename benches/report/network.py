@@ -1,0 +1,55 @@
+"""Measures requests on slow and lossy links with the network lab."""
+
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from table import Table, from_tsv, number
+
+LOSS_PERCENTS = "0,1,5"
+LINK_PROFILES = "wan,wifi-bad,satellite-geo"
+SECONDS = 10
+
+
+def lab_program(program: Path) -> Path:
+    return program.with_name("netlab")
+
+
+def run_lab(program: Path, result: str, *arguments: str) -> Table:
+    with tempfile.TemporaryDirectory() as directory:
+        command: list[str | Path] = [lab_program(program), *arguments, "--seconds", str(SECONDS), "--program", program]
+        subprocess.run(command, cwd=directory, stdout=sys.stderr, check=True)
+        table = from_tsv(Path(directory, "netem-results", result))
+    if any(row["unmodelled"] != "0" for row in table):
+        raise RuntimeError("the lab has dropped packets unintentionally; run it on an idle machine")
+    return table
+
+
+def loss(program: Path) -> Table:
+    operations = {"put": "DynamoMini put", "get": "DynamoMini get", "redis": "Redis SET and WAIT 1"}
+    table = [
+        {
+            "Operation": operations[row["what"]],
+            "Loss (%)": row["loss_percent"],
+            "p50": row["p50_rtt"],
+            "p99": row["p99_rtt"],
+            "Errors": str(int(row["errors"]) + int(row["not_begun"])),
+        }
+        for row in run_lab(program, "trips.tsv", "trips", "--losses", LOSS_PERCENTS, "--storage", "memory")
+    ]
+    return sorted(table, key=lambda row: number(row["Loss (%)"]))
+
+
+def links(program: Path) -> Table:
+    columns = {
+        "profile": "Profile",
+        "per_second": "Operations/s",
+        "p50_ms": "p50 (ms)",
+        "p99_ms": "p99 (ms)",
+        "errors": "Errors",
+        "suspicions": "False suspicions",
+        "detected_all_s": "Crash detected by all (s)",
+    }
+    table = run_lab(program, "ladder.tsv", "run", "--nodes", "3", "--engines", "embedded", "--profiles", LINK_PROFILES)
+    return [{new: row[old] for old, new in columns.items()} for row in table]
