@@ -233,10 +233,11 @@ impl Connection {
         }
 
         shared.counters.frames_sent.increment();
+        let received = if transfer_time == TransferTime::Shared { shared.received_bytes() } else { 0 };
         if let Ok(outcome) = timeout_at(deadline, ticket.reply()).await {
             return shared.outcome_to_result(outcome);
         }
-        Box::pin(shared.await_partial_reply(&mut ticket, deadline, transfer_time)).await
+        Box::pin(shared.await_partial_reply(&mut ticket, deadline, transfer_time, received)).await
     }
 
     /// Ensures that the peer knows the normal transit time of a message on this connection. The peer compares later
@@ -591,17 +592,28 @@ impl ConnectionShared {
         self.unanswered_error("no reply before the deadline")
     }
 
-    /// Waits for the rest of a large reply whose deadline has passed, for as long as it keeps arriving.
+    fn received_bytes(&self) -> u64 {
+        self.quic.stats().udp_rx.bytes
+    }
+
+    /// Waits for the rest of a large reply whose deadline has passed, for as long as it keeps arriving. `start` is the
+    /// count of received bytes from the time of the request.
     async fn await_partial_reply(
         &self,
         ticket: &mut Ticket<'_>,
         deadline: Instant,
         transfer_time: TransferTime,
+        start: u64,
     ) -> Result<Bytes, NetError> {
         let id = ticket.id;
-        let received = || self.partial_replies.lock().get(&id).copied().unwrap_or(0);
+        let received = || match transfer_time {
+            TransferTime::Shared => self.received_bytes(),
+            TransferTime::Counted | TransferTime::Excluded => {
+                self.partial_replies.lock().get(&id).copied().unwrap_or(0)
+            }
+        };
         let mut deadline = TransferDeadline::new(deadline, transfer_time, &self.extensions);
-        let outcome = deadline.wait(ticket.reply(), 0, received).await;
+        let outcome = deadline.wait(ticket.reply(), start, received).await;
         self.outcome_to_result(outcome.ok_or_else(|| self.on_request_timeout())?)
     }
 

@@ -23,6 +23,9 @@ pub enum TransferTime {
     Counted,
     /// The deadline is postponed while the frame makes progress. The request must be harmless if it arrives late.
     Excluded,
+    /// The deadline is postponed while the peer sends any data, because the reply may be queued behind others. The caller
+    /// must limit the number and the duration of such requests.
+    Shared,
 }
 
 pub(crate) struct TransferDeadline<'a> {
@@ -30,8 +33,8 @@ pub(crate) struct TransferDeadline<'a> {
     /// The time that the request had at the start.
     timeout: Duration,
     latest: Instant,
-    /// The connection's permits for transfers that are past their original deadline.
-    permits: &'a Semaphore,
+    /// The connection's permits for transfers that are past their original deadline, if this transfer needs one.
+    permits: Option<&'a Semaphore>,
     permit: Option<SemaphorePermit<'a>>,
 }
 
@@ -39,8 +42,9 @@ impl<'a> TransferDeadline<'a> {
     pub(crate) fn new(at: Instant, transfer_time: TransferTime, permits: &'a Semaphore) -> Self {
         let latest = match transfer_time {
             TransferTime::Counted => at,
-            TransferTime::Excluded => at + limits::TRANSFER_TIME_MAX,
+            TransferTime::Excluded | TransferTime::Shared => at + limits::TRANSFER_TIME_MAX,
         };
+        let permits = (transfer_time != TransferTime::Shared).then_some(permits);
         Self { at, timeout: at.saturating_duration_since(Instant::now()), latest, permits, permit: None }
     }
 
@@ -62,8 +66,10 @@ impl<'a> TransferDeadline<'a> {
             if self.at >= self.latest || after < before + PROGRESS_BYTES_MIN {
                 return None;
             }
-            if self.permit.is_none() {
-                self.permit = Some(self.permits.try_acquire().ok()?);
+            if self.permit.is_none()
+                && let Some(permits) = self.permits
+            {
+                self.permit = Some(permits.try_acquire().ok()?);
             }
             coverage::reached(Branch::TransferExtended);
             before = after;
@@ -97,11 +103,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn transfer_lasts_only_while_it_makes_progress() {
-        use TransferTime::{Counted, Excluded};
+        use TransferTime::{Counted, Excluded, Shared};
         assert_eq!(abandoned_after(Excluded, 1, Duration::ZERO).await, TIMEOUT);
         assert_eq!(abandoned_after(Excluded, 1, TIMEOUT + 3 * EXTENSION).await, TIMEOUT + 4 * EXTENSION);
         assert_eq!(abandoned_after(Excluded, 1, Duration::MAX).await, TIMEOUT + limits::TRANSFER_TIME_MAX);
         assert_eq!(abandoned_after(Excluded, 0, Duration::MAX).await, TIMEOUT);
+        assert_eq!(abandoned_after(Shared, 0, TIMEOUT + 3 * EXTENSION).await, TIMEOUT + 4 * EXTENSION);
         assert_eq!(abandoned_after(Counted, 1, Duration::MAX).await, TIMEOUT);
     }
 }

@@ -9,7 +9,7 @@ use dynamomini::model::record;
 use dynamomini::model::version::Ballot;
 use dynamomini::storage::{DiskFaults, Durability};
 use dynamomini::types::Namespace;
-use dynamomini::wire::backup::{BackupRequest, RecordsPageRequest};
+use dynamomini::wire::backup::{BackupReply, BackupRequest, RecordsPageRequest};
 use dynamomini::wire::blob::Blob;
 use dynamomini::wire::consensus::{Prepare, Prepared};
 use dynamomini::wire::rpc::{Reply, Request, StorageKeyRef};
@@ -553,4 +553,46 @@ fn slow_page_of_a_backup_starts_no_second_sequencer() {
         assert_eq!(run(client, "INCR small").await, "1");
         assert_eq!(cluster.counter(node, "atomic_batches").await, before);
     });
+}
+
+/// Pages of 150 kB take longer than a replica timeout, and also wait for the smaller pages, which have a higher priority.
+/// No third owner can replace a late one, and no request is repeated.
+#[test]
+fn backup_waits_for_its_pages() {
+    const KEYS: usize = 24;
+    for is_atomic in [false, true] {
+        simulate(1, 0.0, move |simulation| async move {
+            let setup = if is_atomic { atomic(3) } else { Setup { nodes: 3, strict: true, ..Setup::default() } };
+            let mut cluster = start(simulation, setup).await;
+            let client = &mut cluster.listeners.connection(1);
+            for key in 0..KEYS {
+                let size = if key % 4 == 0 { 150_000 } else { 40_000 };
+                assert_eq!(run(client, &format!("SETRANGE key{key} {} x", size - 1)).await, size.to_string());
+                sleep(DRAIN_TIME / 4).await;
+            }
+            let admin = cluster.client(1).await;
+            cluster.stop(3).await;
+            sleep(DRAIN_TIME).await;
+            let snapshot =
+                if is_atomic { Some(start_snapshot(&admin, &Namespace::default()).await.unwrap()) } else { None };
+
+            let mut found = 0;
+            let mut cursor = None;
+            loop {
+                let page = RecordsPageRequest { namespace: Namespace::default(), cursor, r: None, digest_only: false };
+                let request = match snapshot {
+                    Some(snapshot) => BackupRequest::SnapshotPage(snapshot, page),
+                    None => BackupRequest::Page(page),
+                };
+                let reply = admin.backup_at(&"n1".parse().unwrap(), request).await.unwrap();
+                let BackupReply::Page { items, next } = reply else { panic!("{reply:?}") };
+                found += items.len();
+                cursor = next;
+                if cursor.is_none() {
+                    break;
+                }
+            }
+            assert_eq!(found, KEYS, "is_atomic: {is_atomic}");
+        });
+    }
 }

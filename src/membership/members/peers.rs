@@ -30,7 +30,7 @@ use crate::wire::consensus::Fenced;
 use crate::wire::error::{Reason, ServeError};
 use crate::wire::examine::ConnectFailure;
 use crate::wire::recovery::{DroppedReply, DroppedRequest};
-use crate::wire::rpc::{Fetched, ReplicaWrite, Reply, Request, StorageKeyRef, Traced};
+use crate::wire::rpc::{Fetched, LivePageRequest, ReplicaWrite, Reply, Request, StorageKeyRef, Traced};
 use crate::wire::status::PeerStatus;
 use crate::wire::{blob, fields};
 
@@ -507,9 +507,6 @@ impl Peers {
     pub(crate) async fn send(&self, node: NodeId, request: Request, options: CallOptions) -> Result<Reply, PeerError> {
         let peer = self.receiver(node, &request)?;
 
-        // A page of whole records can take longer than its timeout on a slow link. If the peer is active meanwhile, it must
-        // keep its rank, or this node would compete with its sequencers and proposers.
-        let activity = matches!(request, Request::FetchPage(_)).then(|| peer.link.activity());
         let mut traced = Traced { trace: options.trace, layout: options.layout, request };
         let connection = peer.link.connection_with_protocol(traced.request.protocol(), options.deadline).await?;
         let trailer = fields::trailer(&mut traced, connection.peer().protocol());
@@ -521,9 +518,7 @@ impl Peers {
 
         if let Err(error @ NetError::Unanswered { .. }) = &response {
             tracing::debug!(request = %options.trace, %node, %error, "no response from peer");
-            if activity.is_none_or(|activity| peer.link.activity() <= activity) {
-                peer.avoid();
-            }
+            peer.avoid();
         }
         let response = response?;
         peer.silent.clear();
@@ -573,7 +568,14 @@ impl Peers {
 }
 
 fn transfer_time(request: &Request) -> TransferTime {
-    if request.moves_records() { TransferTime::Excluded } else { TransferTime::Counted }
+    match request {
+        // Only backups and restores request these pages, many at a time.
+        Request::FetchPage(_) | Request::FetchLivePage(LivePageRequest { with_deletes: true, .. }) => {
+            TransferTime::Shared
+        }
+        _ if request.moves_records() => TransferTime::Excluded,
+        _ => TransferTime::Counted,
+    }
 }
 
 /// Returns the address to try if a member's host name does not lead to it. After a restart with a new IP address, DNS

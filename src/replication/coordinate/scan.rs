@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use futures_util::{FutureExt, StreamExt, stream};
 use smallvec::SmallVec;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use crate::common::knobs::Knob;
 use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
@@ -546,7 +546,7 @@ impl Scan<'_> {
         if node == coordinator.id {
             return Ok(live_page(coordinator, &request, self.scope.deadline).await?);
         }
-        match coordinator.peers.request(node, Request::FetchLivePage(request), self.options()).await? {
+        match self.request_from_peer(node, Request::FetchLivePage(request)).await? {
             Reply::LivePage(page) => Ok(page),
             other => Err(unexpected(other)),
         }
@@ -576,7 +576,7 @@ impl Scan<'_> {
             let (items, more) = page(coordinator, &request, self.scope.deadline).await?;
             (items.into_iter().map(|(key, record)| (Blob(key), Blob(record))).collect(), more)
         } else {
-            match coordinator.peers.request(node, Request::FetchPage(request), self.options()).await? {
+            match self.request_from_peer(node, Request::FetchPage(request)).await? {
                 Reply::FetchPage { items, more } => (items, more),
                 other => return Err(unexpected(other)),
             }
@@ -584,6 +584,14 @@ impl Scan<'_> {
         let mut page = LivePage { items, resume: None, skipped: 0 };
         page.resume = page.items.last().filter(|_| more).map(|(key, _)| key.clone());
         Ok(page)
+    }
+
+    /// Requests a page from a peer. On a slow link, a page may outlast the replica timeout, but not the scan's deadline.
+    async fn request_from_peer(&self, node: NodeId, request: Request) -> Result<Reply, PeerError> {
+        let response = self.coordinator.peers.request(node, request, self.options());
+        let timed_out =
+            |_| PeerError { reason: "did not send its page before the deadline".into(), maybe_executed: true };
+        timeout_at(self.scope.deadline, response).await.map_err(timed_out)?
     }
 
     pub(super) fn options(&self) -> CallOptions {
