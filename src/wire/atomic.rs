@@ -54,7 +54,7 @@ pub struct BundleId {
 pub enum Relay {
     /// The receiver's sequencer has recently competed with another one.
     IfContended,
-    /// Another owner has passed the bundle on already.
+    /// Another owner has passed the bundle on already. It moves again only if its batch loses to another sequencer.
     Never,
     /// The sender cannot reach the owner that the other nodes prefer.
     Always,

@@ -410,28 +410,40 @@ fn fence_starts_no_second_sequencer() {
     });
 }
 
-/// The preferred owner repeats a bundle at another owner, while its own sequencer wins every conflict.
-#[test]
-fn losing_bundle_returns_to_its_sender() {
-    simulate(1, 0.0, |simulation| async move {
+/// Sends a bundle to an owner whose sequencer loses every conflict to the preferred owner's.
+fn send_losing_bundle(relay: Relay) {
+    simulate(1, 0.0, move |simulation| async move {
         let (cluster, sequencer, others) = start_warm_sequencer(simulation, 10).await;
         let bundle = Bundle {
             namespace: Namespace::default(),
             session: 1,
             sequence: 1,
             is_repeated: true,
-            relay: Relay::IfContended,
+            relay,
             wait: None,
             transactions: vec![(Transaction::Restore(Blob::copy(b"a"), Blob::copy(b"1"), None), 0)],
             output_max: None,
         };
-        let name = format!("node/n{sequencer}");
+        let sender = if relay == Relay::Never { others[1] } else { sequencer };
+        let name = format!("node/n{sender}");
         let started = Instant::now();
         let request = cluster.request_as(&name, others[0], Request::Bundle(bundle));
         let reply = keep_busy(&cluster, sequencer, "INCR b", request).await;
         assert!(matches!(reply, Ok(rpc::Reply::Bundle(_))), "{reply:?}");
         assert!(started.elapsed() < crate::listeners::COMMAND_TIMEOUT, "{:?}", started.elapsed());
     });
+}
+
+/// The preferred owner has repeated the bundle at the next owner.
+#[test]
+fn losing_bundle_returns_to_its_sender() {
+    send_losing_bundle(Relay::IfContended);
+}
+
+/// The third owner has passed the bundle on while it avoided the preferred owner.
+#[test]
+fn losing_bundle_is_relayed_again() {
+    send_losing_bundle(Relay::Never);
 }
 
 /// The sequencer misses a probe on a link that has lost packets, while the third owner is down.

@@ -65,12 +65,12 @@ enum Contention {
 }
 
 impl Contention {
-    /// Checks whether the bundle is passed on to the preferred owner. If that owner is the sender, it has just left its own
-    /// sequencer. That sequencer may be busy with other bundles by now, however, and then wins every conflict.
-    fn calls_for_relay(self, is_preferred_sender: bool) -> bool {
+    /// Checks whether the bundle is passed on to the preferred owner. `is_chosen` says that the sender has picked this node
+    /// over that owner. A lost batch overrules the sender, because a busy sequencer can win every conflict.
+    fn calls_for_relay(self, is_chosen: bool) -> bool {
         match self {
             Self::None => false,
-            Self::Recent => !is_preferred_sender,
+            Self::Recent => !is_chosen,
             Self::Current => true,
         }
     }
@@ -388,12 +388,14 @@ impl Delivery {
     ) -> Option<(NodeId, Relay)> {
         let coordinator = &self.coordinator;
         let is_contended = contention != Contention::None;
-        if relay == Relay::Never || *owners.first()? == coordinator.id && !is_contended && relay != Relay::Always {
+        if *owners.first()? == coordinator.id && !is_contended && relay != Relay::Always {
             return None;
         }
         let preferred = *owners.iter().min_by_key(|node| fitness(coordinator, **node))?;
         if preferred != coordinator.id {
-            let is_wanted = relay == Relay::Always || contention.calls_for_relay(preferred == sender);
+            // Each further hop of a relayed bundle needs a lost batch, so owners that disagree cause no tight loop.
+            let is_chosen = relay == Relay::Never || preferred == sender;
+            let is_wanted = relay == Relay::Always || contention.calls_for_relay(is_chosen);
             return (is_wanted && fitness(coordinator, preferred) != Fitness::Unhealthy)
                 .then_some((preferred, Relay::Never));
         }
