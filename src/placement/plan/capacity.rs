@@ -54,7 +54,26 @@ pub struct Projection {
     /// The resources whose limits the node has reported.
     pub resources: Vec<ResourceForecast>,
     /// The reasons why the change does not fit on the node.
-    pub shortages: Vec<String>,
+    pub shortages: Vec<Shortage>,
+}
+
+/// A resource of one node into which a change does not fit.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Shortage {
+    /// The node.
+    pub node: NodeName,
+    /// The resource.
+    pub resource: Resource,
+    /// The estimated need, the limit and the remedy.
+    pub description: String,
+}
+
+impl Shortage {
+    /// Joins the descriptions of several shortages.
+    pub fn describe_all(shortages: &[Self]) -> String {
+        let descriptions: Vec<&str> = shortages.iter().map(|shortage| shortage.description.as_str()).collect();
+        descriptions.join("; ")
+    }
 }
 
 /// The records that a node owns, gains and gives up.
@@ -189,7 +208,7 @@ fn holdings(groups: &[Group<'_>], node: NodeId) -> Holdings {
 }
 
 /// Describes the problem if a node's data would not fit into a resource, which it shares with `neighbors`.
-fn shortage(name: &NodeName, forecast: ResourceForecast, neighbors: &[&str]) -> Option<String> {
+fn shortage(name: &NodeName, forecast: ResourceForecast, neighbors: &[&str]) -> Option<Shortage> {
     let ResourceForecast { resource, used, limit } = forecast;
     let full = resource.full_percent();
     let (needed, time, percent) = if used.after > used.now && used.after > scale(limit, full - MARGIN_PERCENT, 100) {
@@ -207,10 +226,11 @@ fn shortage(name: &NodeName, forecast: ResourceForecast, neighbors: &[&str]) -> 
     };
     let shared =
         if neighbors.is_empty() { String::new() } else { format!(" on a disk shared with {}", neighbors.join(", ")) };
-    Some(format!(
+    let description = format!(
         "{name} would need {} of {noun} {time} the change, which is more than {percent}% of its {limit_name} of \
          {}{shared}: {remedy}, delete data, or choose a change that gives {name} less",
         quantity::bytes(needed),
         quantity::bytes(limit),
-    ))
+    );
+    Some(Shortage { node: name.clone(), resource, description })
 }

@@ -13,7 +13,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-pub use capacity::{Forecast, Projection, ResourceForecast};
+pub use capacity::{Forecast, Projection, ResourceForecast, Shortage};
 
 use crate::model::capacity::NodeCapacity;
 use crate::model::hash::ClusterHash;
@@ -195,7 +195,7 @@ impl Plan {
         };
         dangers::assess(&mut plan, &planned, change, observations, view.layout());
         let shortages = plan.shortages();
-        plan.dangers.extend(shortages);
+        plan.dangers.extend(shortages.into_iter().map(|shortage| shortage.description));
         plan.notes.extend(plan.excessive_share.clone());
         let unchecked = unchecked(&plan.nodes, &planned, &observations.capacities);
         plan.notes.extend(unchecked);
@@ -203,7 +203,7 @@ impl Plan {
     }
 
     /// Returns those of the dangers that concern a node's memory or disk.
-    pub fn shortages(&self) -> Vec<String> {
+    pub fn shortages(&self) -> Vec<Shortage> {
         let mut shortages = Vec::new();
         for projection in self.nodes.iter().filter_map(|node| node.projection.as_ref()) {
             shortages.extend_from_slice(&projection.shortages);

@@ -271,7 +271,9 @@ fn peak_includes_the_partitions_that_a_node_gives_up() {
     let plan = Plan::new(&view, &split, &with_disks(&view, &[("n1", 76), ("n2", 76), ("n3", 76), ("n4", 76)])).unwrap();
     let shrinks = |node: &&(&str, &str)| projection(&plan, node.0).keys.after <= projection(&plan, node.0).keys.now;
     let (node, _) = FOUR.iter().find(shrinks).unwrap();
-    assert!(projection(&plan, node).shortages[0].contains("during the change"), "{:?}", plan.dangers);
+    let shortage = &projection(&plan, node).shortages[0];
+    assert_eq!((&shortage.node, shortage.resource), (&name(node), Resource::Disk));
+    assert!(shortage.description.contains("during the change"), "{:?}", plan.dangers);
 }
 
 #[test]

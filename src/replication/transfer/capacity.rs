@@ -12,6 +12,7 @@ use crate::model::hash::ClusterHash;
 use crate::model::record;
 use crate::model::types::{Namespace, NodeId, NodeName, PartitionId};
 use crate::placement::layout::Change;
+use crate::placement::plan::Shortage;
 use crate::replication::base::NodeHandles;
 use crate::replication::transfer::{propose, request_node};
 use crate::storage::StoreError;
@@ -170,7 +171,7 @@ async fn request(base: &NodeHandles, node: NodeId, timeout: Duration) -> Option<
 }
 
 /// Returns the reasons why a change does not fit. There are none for an impossible change, which fails when it is proposed.
-pub(super) async fn shortages(base: &NodeHandles, change: &Change, deadline: Instant) -> Vec<String> {
+pub(super) async fn shortages(base: &NodeHandles, change: &Change, deadline: Instant) -> Vec<Shortage> {
     if !propose::plan(base, change, Vec::new()).is_ok_and(|plan| plan.copies > 0) {
         return Vec::new();
     }

@@ -15,6 +15,7 @@ use crate::net::tls::{OLDEST_NODE_PROTOCOL, too_old_message};
 use crate::placement::anchor;
 use crate::placement::catalog::{CatalogChange, CatalogError};
 use crate::placement::layout::{Ballot, Change, ChangeError, VoteRejection};
+use crate::placement::plan::Shortage;
 use crate::placement::view::ClusterView;
 use crate::replication::transfer::exchange::EXCHANGE_TIMEOUT;
 use crate::replication::transfer::propose::{self, ProposeError, Rejection, VOTE_TIMEOUT};
@@ -62,7 +63,7 @@ impl Rebalancer {
             if !shortages.is_empty() {
                 return Ok(Err(CatalogError::Limit(format!(
                     "{}; `dynamomini namespace set {namespace} --atomic true --force` converts the namespace anyway",
-                    shortages.join("; ")
+                    Shortage::describe_all(&shortages)
                 ))));
             }
         }

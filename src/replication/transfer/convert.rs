@@ -13,6 +13,7 @@ use crate::common::env::{Backoff, pause, track};
 use crate::model::types::Namespace;
 use crate::placement::anchor;
 use crate::placement::layout::Layout;
+use crate::placement::plan::Shortage;
 use crate::replication::transfer::{Rebalancer, capacity, propose, wait_for_change};
 
 /// The bounds of the delay between two attempts.
@@ -40,7 +41,7 @@ pub(crate) async fn run(rebalancer: Arc<Rebalancer>, namespaces: BTreeSet<Namesp
         let change = anchor::make_atomic(view.info(), view.layout(), namespace);
         let shortages = capacity::shortages(&rebalancer, &change, Instant::now() + TIMEOUT).await;
         if !shortages.is_empty() {
-            let reason = shortages.join("; ");
+            let reason = Shortage::describe_all(&shortages);
             tracing::warn!(
                 %namespace,
                 reason,

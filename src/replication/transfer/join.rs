@@ -10,9 +10,11 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use crate::common::env::{Backoff, pause, track};
+use crate::model::capacity::Resource;
 use crate::model::hash::ClusterHash;
 use crate::model::types::{NodeName, Site, Zone};
 use crate::placement::layout::Change;
+use crate::placement::plan::Shortage;
 use crate::replication::transfer::propose::ProposeError;
 use crate::replication::transfer::{HeldJoin, Rebalancer, capacity, propose, request_node, wait_for_change};
 use crate::wire::layout::LayoutRequest;
@@ -41,6 +43,15 @@ pub struct JoinRole {
     pub weight: u32,
 }
 
+/// The cause of a held join, without the estimates, which vary from one check to the next.
+#[derive(Debug, PartialEq, Eq)]
+enum HoldCause {
+    /// This node would own far more than the others.
+    ExcessiveShare,
+    /// The data would not fit into these resources.
+    Shortages(Vec<(NodeName, Resource)>),
+}
+
 /// Retries the join until this node is in the layout. A former member does not rejoin, because it was removed on
 /// purpose. A node that names no site does not create one by accident.
 pub(super) async fn run(rebalancer: Arc<Rebalancer>, JoinRole { quic, zone, is_site_set, weight }: JoinRole) {
@@ -48,7 +59,7 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>, JoinRole { quic, zone, is_s
     let change = Change::Join { name: name.clone(), quic, zone, weight };
     let mut backoff = Backoff::new(BACKOFF.0, BACKOFF.1);
     let mut hold_backoff = Backoff::new(HOLD_BACKOFF.0, HOLD_BACKOFF.1);
-    let mut logged_cause = String::new();
+    let mut logged_cause = None;
     let mut rng = rebalancer.env.rng("ownership/join");
 
     loop {
@@ -76,10 +87,8 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>, JoinRole { quic, zone, is_s
         // The checks need the latest layout, and connections to the members.
         let joined = if rebalancer.catch_up(Instant::now() + JOIN_TIMEOUT).await {
             let view = rebalancer.view();
-            if let Some(reason) = reason_to_hold(&rebalancer, &change).await {
-                // The estimates in the reason vary from one check to the next.
-                let cause = reason.replace(|character: char| character.is_ascii_digit(), "");
-                if cause != logged_cause {
+            if let Some((cause, reason)) = reason_to_hold(&rebalancer, &change).await {
+                if logged_cause.as_ref() != Some(&cause) {
                     tracing::warn!(
                         reason,
                         "holding the automatic join; correct the cause, or approve it with `dynamomini cluster join \
@@ -87,7 +96,7 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>, JoinRole { quic, zone, is_s
                     );
                 }
                 report_hold(&rebalancer, &reason).await;
-                logged_cause = cause;
+                logged_cause = Some(cause);
                 wait_for_change(&rebalancer, &view, hold_backoff.next(&mut rng)).await;
                 continue;
             }
@@ -109,14 +118,20 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>, JoinRole { quic, zone, is_s
     }
 }
 
-async fn reason_to_hold(rebalancer: &Rebalancer, change: &Change) -> Option<String> {
+/// Returns the cause for holding the join, and its description.
+async fn reason_to_hold(rebalancer: &Rebalancer, change: &Change) -> Option<(HoldCause, String)> {
     // An impossible join is not held, because proposing it reports the error.
     let excessive_share = propose::plan(rebalancer, change, Vec::new()).ok()?.excessive_share;
-    if excessive_share.is_some() {
-        return excessive_share;
+    if let Some(reason) = excessive_share {
+        return Some((HoldCause::ExcessiveShare, reason));
     }
     let shortages = capacity::shortages(rebalancer, change, Instant::now() + JOIN_TIMEOUT).await;
-    (!shortages.is_empty()).then(|| shortages.join("; "))
+    if shortages.is_empty() {
+        return None;
+    }
+    let reason = Shortage::describe_all(&shortages);
+    let resources = shortages.into_iter().map(|shortage| (shortage.node, shortage.resource)).collect();
+    Some((HoldCause::Shortages(resources), reason))
 }
 
 async fn report_hold(rebalancer: &Rebalancer, reason: &str) {
