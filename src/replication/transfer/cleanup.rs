@@ -9,6 +9,7 @@
 //!
 //! A corrupt record cannot be handed over, and is deleted with the rest of its tree.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -90,10 +91,7 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
 async fn round(rebalancer: &Arc<Rebalancer>, view: &ClusterView) -> bool {
     let version = view.version();
     let trees = remaining_trees(rebalancer, view);
-    let needed =
-        |tree: &TreeId| recipients(rebalancer, view, *tree).unwrap_or_else(|| Owners::of(view, *tree).read.to_vec());
-    let needs = trees.iter().flat_map(needed).collect();
-    rebalancer.ownership.state().cleanup_needs = needs;
+    rebalancer.ownership.state().cleanup_trees.clone_from(&trees);
     let cleanup = &rebalancer.ownership.cleanup;
     // A catalog change moves no data. If cleanup had already finished before the change, any trees that are left hold
     // only records that this node keeps for other nodes. Those trees are not reported as a cleanup task.
@@ -130,6 +128,18 @@ async fn round(rebalancer: &Arc<Rebalancer>, view: &ClusterView) -> bool {
     any_deleted
 }
 
+/// Returns the owners without which the trees of the latest round cannot be handed over.
+pub(super) fn needed_owners(rebalancer: &Rebalancer) -> BTreeSet<NodeId> {
+    let view = rebalancer.view();
+    let trees = rebalancer.ownership.state().cleanup_trees.clone();
+    let mut needed = BTreeSet::new();
+    for tree in trees {
+        let owners = recipients(&view, tree, &|owner| is_unavailable(rebalancer, owner));
+        needed.extend(owners.unwrap_or_else(|| Owners::of(&view, tree).read.to_vec()));
+    }
+    needed
+}
+
 /// Checks whether a member cannot take records now, and is unlikely to do so soon.
 fn is_unavailable(base: &NodeHandles, node: NodeId) -> bool {
     let peer = base.peer(node);
@@ -162,28 +172,29 @@ fn remaining_trees(base: &Rebalancer, view: &ClusterView) -> Vec<TreeId> {
     trees
 }
 
-/// Returns the available owners of a tree, or `None` if the handover has to wait for the others.
-fn recipients(base: &NodeHandles, view: &ClusterView, tree: TreeId) -> Option<Vec<NodeId>> {
+/// Returns the available owners of a tree in the order of the handover, or `None` if the handover has to wait for the
+/// others.
+fn recipients(view: &ClusterView, tree: TreeId, is_unavailable: &dyn Fn(NodeId) -> bool) -> Option<Vec<NodeId>> {
     let ring = view.ring(tree.copies)?;
     let mut owners = ring.preference_list(tree.partition).to_vec();
     let count = owners.len();
-    owners.retain(|owner| !is_unavailable(base, *owner));
+    owners.retain(|owner| !is_unavailable(*owner));
     let has_quorums = || view.has_all_quorums(tree.copies, ring, tree.partition, &|owner| owners.contains(owner));
     if owners.is_empty() || owners.len() < count && !has_quorums() {
         return None;
     }
+    // Each owner reserves the partition for this node for a few seconds. Without a common order, two nodes that hand over
+    // trees of one partition could keep reserving an owner that the other one needs.
+    owners.sort_unstable();
     Some(owners)
 }
 
 /// Hands a tree over to its owners and then deletes its records. Returns whether the tree is now empty, apart from
 /// records that are kept for a member that is unavailable.
 async fn clean_up(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: TreeId) -> bool {
-    let Some(mut owners) = recipients(rebalancer, view, tree) else { return false };
+    let Some(owners) = recipients(view, tree, &|owner| is_unavailable(rebalancer, owner)) else { return false };
     coverage::reached_if(owners.len() < Owners::of(view, tree).read.len(), Branch::HandoverWithoutAllOwners);
 
-    // Each owner reserves the partition for this node for a few seconds. Without a common order, two nodes that hand over
-    // trees of one partition could keep reserving an owner that the other one needs.
-    owners.sort_unstable();
     let root_before = rebalancer.replica.current_root(tree);
     for owner in owners {
         if sync::sync_pair(&rebalancer.repairer, Purpose::HandOver, (tree, owner)).await.is_err() {
@@ -251,4 +262,43 @@ async fn delete_records(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: 
         }
     }
     Ok(dropped)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::types::{Copies, Namespace, NamespacePolicy, Partitions};
+    use crate::placement::layout::Layout;
+    use crate::wire::rpc::{ClusterInfo, MemberInfo};
+
+    /// Three nodes own every tree, in different orders of preference.
+    #[test]
+    fn recipients_have_a_common_order() {
+        let member = |number| MemberInfo {
+            name: format!("n{number}").parse().unwrap(),
+            quic: format!("n{number}:1"),
+            zone: "z".parse().unwrap(),
+            weight: 100,
+        };
+        let info = ClusterInfo {
+            cluster: "test".parse().unwrap(),
+            partitions: Partitions::new(16).unwrap(),
+            members: (1..=3).map(member).collect(),
+            namespaces: vec![(Namespace::default(), NamespacePolicy::default())],
+            node: "n1".parse().unwrap(),
+            layout: Layout::default(),
+        };
+        let view = ClusterView::new(info.with_initial_layout()).unwrap();
+        let nodes: Vec<NodeId> = view.members().keys().copied().collect();
+
+        let mut has_other_preference = false;
+        for partition in view.partitions().iter() {
+            let tree = TreeId { partition, copies: Copies::settled(3) };
+            has_other_preference |= Owners::of(&view, tree).read != nodes;
+            assert_eq!(recipients(&view, tree, &|_| false).unwrap(), nodes);
+            assert_eq!(recipients(&view, tree, &|owner| owner == nodes[0]).unwrap(), nodes[1..]);
+            assert_eq!(recipients(&view, tree, &|owner| owner != nodes[0]), None, "one owner is no quorum");
+        }
+        assert!(has_other_preference);
+    }
 }

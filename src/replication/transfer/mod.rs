@@ -308,9 +308,10 @@ struct OwnershipState {
     copied_for: Option<(copy::CopyFor, Epoch)>,
     /// Whether the node has been told to catch up on a copy that it has missed, and has not recorded the end of that.
     has_missed_copy: bool,
-    /// The owners of the trees that remain to be copied, and of those that remain to be handed over.
+    /// The owners of the trees that remain to be copied.
     copy_needs: BTreeSet<NodeId>,
-    cleanup_needs: BTreeSet<NodeId>,
+    /// The trees that remained to be handed over when the latest round of the cleanup began.
+    cleanup_trees: Vec<TreeId>,
     /// The trees that were handed over under the current layout, but that keep records for the targets of their hints.
     handed_over: BTreeSet<TreeId>,
     /// Whether this node has ever had a role. This distinguishes a removed node from one that has yet to join.

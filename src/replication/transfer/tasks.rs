@@ -9,7 +9,7 @@ use crate::placement::layout::{Change, Layout, Stage};
 use crate::replication::base::NodeHandles;
 use crate::replication::transfer::progress::Progress;
 use crate::replication::transfer::task_file::{change_id, cleanup_id, copy_id};
-use crate::replication::transfer::{Rebalancer, copy};
+use crate::replication::transfer::{Rebalancer, cleanup, copy};
 use crate::wire::error::ServeError;
 use crate::wire::tasks::{Task, TaskKind, TaskState};
 
@@ -146,11 +146,12 @@ fn cleanup_task(rebalancer: &Rebalancer) -> Option<Task> {
     let what = format!("{name} deletes the data that it no longer owns");
     // A later layout may have given the remaining data back to this node.
     let is_superseded = rebalancer.ownership.state().cleaned_up > progress.since;
-    let unfinished = progress.done < progress.total && !is_superseded;
-    let needed = rebalancer.ownership.state().cleanup_needs.clone();
-    let waits_for = rebalancer.describe_unavailable(needed);
+    if progress.done >= progress.total || is_superseded {
+        return None;
+    }
+    let waits_for = rebalancer.describe_unavailable(cleanup::needed_owners(rebalancer));
     let current = Task { what, state, waits_for, ..task(rebalancer, id, TaskKind::Shed, progress.since) };
-    unfinished.then(|| with_progress(current, progress))
+    Some(with_progress(current, progress))
 }
 
 /// Returns the tasks that end when `layout` replaces `before`.
