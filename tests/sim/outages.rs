@@ -253,6 +253,35 @@ fn node_serves_soon_after_a_power_cut_beside_a_distant_owner() {
     });
 }
 
+/// Node 2 has been rolled back, and offers no records until it has reached all other owners. It cannot copy the lost write
+/// either, so its tree keeps differing from that of node 1. Nodes 1, 3 and 4 are a quorum.
+#[test]
+fn node_serves_soon_after_a_power_cut_beside_a_stalled_owner() {
+    simulate(1, 0.0, |simulation| async move {
+        let mut cluster = start(simulation, Setup { nodes: 5, copies: Some(5), ..Setup::default() }).await;
+        assert_eq!(cluster.listeners.connection(1).call("SET k old").await, Reply::ok());
+        sleep(PROMPT).await;
+        let snapshot = cluster.host(2).disk.snapshot();
+        assert_eq!(cluster.listeners.connection(1).call("SET k new").await, Reply::ok());
+        sleep(PROMPT).await;
+        cluster.stop(2).await;
+        cluster.host(2).disk.restore(snapshot);
+        cluster.partition(&[2], &[3, 4], true);
+        cluster.crash(5);
+        sleep(SETTLE_TIME).await;
+
+        cluster.power_cut(1);
+        cluster.restart_node(2).await;
+        cluster.restart_node(1).await;
+        sleep(SETTLE_TIME).await;
+        assert!(cluster.node(2).observer().is_catching_up());
+        assert!(cluster.counter(1, "catch_ups").await > 0);
+        let observer = cluster.node(1).observer();
+        assert!(!observer.is_catching_up(), "{:?}", observer.not_ready_reasons());
+        assert_eq!(cluster.listeners.connection(3).call("GET k").await, Reply::bulk("new"));
+    });
+}
+
 /// Gossip considers such an owner alive, so it would otherwise remain the preferred owner of its keys.
 #[test]
 fn contended_keys_avoid_a_distant_owner() {
