@@ -188,7 +188,8 @@ fn down(
 }
 
 /// Tells the operator when the only member that is down may be recorded as out of date. The reports include neither the
-/// settings nor the memory use that decide this, so the remedy gives the rule instead of the remaining time.
+/// settings nor the memory use that decide this, so the remedy gives the rule. The finding about blocked tombstones has
+/// the remaining time.
 pub(super) fn warn_of_long_absence(queries: &[QueryResult], findings: &mut [Finding]) {
     // The others must be a majority, and only one member can be out of date.
     if queries.len() < 3 || findings.iter().any(|finding| finding.kind == Kind::MemberOutOfDate) {

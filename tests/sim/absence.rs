@@ -367,7 +367,8 @@ fn low_memory_ends_the_wait_early() {
         sleep(GRACE / 2).await;
         assert_each(&cluster, 1, "DEL $keydeleted", &Reply::Integer(1)).await;
         sleep(STEP_TIMEOUT).await;
-        assert!(blocked_reason(&cluster, 1).await.contains("after storage.out_of_date_after_ms"));
+        let reason = blocked_reason(&cluster, 1).await;
+        assert!(reason.contains("after storage.out_of_date_after_ms (in 23h "), "{reason}");
 
         cluster.host(2).set_low_memory(true);
         wait_until("tombstones are collected", async || cluster.counter(2, "reaped").await > 0).await;

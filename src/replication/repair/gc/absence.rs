@@ -65,6 +65,14 @@ pub(super) fn report(repairer: &Repairer, member: NodeId) -> Result<AbsenceRepor
     Ok(AbsenceReport { absent_ms, synced_ms: millis(synced.elapsed()), is_due })
 }
 
+/// Returns the time until a member has been absent for `storage.out_of_date_after_ms`. The countdown begins once the
+/// absence has lasted as long as a tombstone must be kept anyway.
+pub(super) fn time_left(base: &NodeHandles, member: NodeId) -> Option<Duration> {
+    let absent = Duration::from_millis(base.peers.disconnection(member)?.duration_ms);
+    let out_of_date_after = base.out_of_date_after?;
+    (base.reap_after?..out_of_date_after).contains(&absent).then(|| out_of_date_after.saturating_sub(absent))
+}
+
 /// Checks whether this node has tombstones that are old enough to be removed.
 pub(super) fn has_due_tombstones(base: &NodeHandles) -> bool {
     let total = base.replica.trees().garbage(|garbage| garbage.total());

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::common::env::track;
-use crate::common::meter::labels;
+use crate::common::meter::{labels, quantity};
 use crate::membership::members::peer::PeerSnapshot;
 use crate::membership::swim::StorageHealth;
 use crate::model::types::NodeId;
@@ -93,9 +93,10 @@ fn down_problem(repairer: &Repairer) -> String {
         return "is down".to_owned();
     }
     let view = repairer.view();
-    if let Err(reason) = absence::candidate(repairer, &view) {
-        return format!("is down, {reason}");
-    }
+    let absent = match absence::candidate(repairer, &view) {
+        Ok(member) => member,
+        Err(reason) => return format!("is down, {reason}"),
+    };
 
     let is_catching_up = |member: &NodeId| {
         let peer = repairer.peer(*member);
@@ -110,9 +111,14 @@ fn down_problem(repairer: &Repairer) -> String {
              caught up, so start it, remove it, or run `dynamomini accept-loss` on the host of {name}",
             name = view.name_of(member)
         ),
-        None => "is down; if all other members are healthy, collection continues without it after \
-                 storage.out_of_date_after_ms, or when memory runs low"
-            .to_owned(),
+        None => {
+            let left = absence::time_left(repairer, absent);
+            let countdown = left.map_or_else(String::new, |left| format!(" (in {})", quantity::span(left)));
+            format!(
+                "is down; if all other members are healthy, collection continues without it after \
+                 storage.out_of_date_after_ms{countdown}, or when memory runs low"
+            )
+        }
     }
 }
 
