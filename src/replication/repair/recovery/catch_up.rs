@@ -237,9 +237,11 @@ impl<'a> CatchUp<'a> {
             pending.push((tree, peers));
         }
 
+        let step = repairer.recovery.steps.begin("check", "checks its records for deleted keys", pending.len());
         let checks = pending.into_iter().map(|(tree, peers)| check_tree(repairer, tree, peers, began, &scans));
         let mut checks = std::pin::pin!(run_concurrently(checks, CHECK_CONCURRENCY));
         while let Some((tree, checked, must_retry)) = checks.next().await {
+            step.advance();
             self.checked.extend(checked.into_iter().map(|peer| (tree, peer)));
             if !must_retry {
                 repairer.replica.gate().mark_checked(self.start_id, [tree]);
@@ -312,7 +314,19 @@ impl<'a> CatchUp<'a> {
         let rank = |peer| (!is_needed(repairer, peer, began)).then(|| repairer.env.rng("catch-up order").next_u64());
         exchanges.sort_by_cached_key(|(_, peer)| (rank(*peer), view.is_remote(*peer)));
         let mut first_attempts = BTreeSet::new();
-        let select = |(tree, _): Pair, _| self.attempted.contains(&tree) || first_attempts.insert(tree);
+        // The first attempts copy nearly all of the data, so only they count as progress.
+        let total = trees.iter().filter(|tree| !self.attempted.contains(tree)).count();
+        let step = repairer.recovery.steps.begin("refill", "copies the records that it lacks", total);
+        let select = |(tree, _): Pair, _| {
+            if self.attempted.contains(&tree) {
+                return true;
+            }
+            let is_first = first_attempts.insert(tree);
+            if is_first {
+                step.advance();
+            }
+            is_first
+        };
         let filled = sync_pairs(repairer, Purpose::Refill, exchanges, select).await;
         self.filled.extend(filled);
         self.attempted.append(&mut first_attempts);
@@ -372,7 +386,12 @@ impl<'a> CatchUp<'a> {
             let sources = owners.filter(|owner| repairer.serves(*owner, ReadScope::Tree(*tree)));
             exchanges.extend(sources.min_by_key(|owner| view.is_remote(*owner)).map(|owner| (*tree, owner)));
         }
-        let filled = sync_pairs(repairer, Purpose::Prefill, exchanges, |_, differs| differs).await;
+        let step = repairer.recovery.steps.begin("prefill", "copies the partitions that wait", exchanges.len());
+        let select = |_: Pair, differs: bool| {
+            step.advance();
+            differs
+        };
+        let filled = sync_pairs(repairer, Purpose::Prefill, exchanges, select).await;
         self.prefilled.extend(filled.into_iter().map(|(tree, _)| tree));
     }
 }

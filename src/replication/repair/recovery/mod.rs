@@ -24,6 +24,7 @@ mod lost_hints;
 pub(crate) mod out_of_date;
 mod pairs;
 pub(super) mod promises;
+mod steps;
 mod tasks;
 
 use std::collections::BTreeSet;
@@ -72,6 +73,8 @@ pub(crate) struct Recovery {
     file_errors: LogLimiter,
     /// The progress of catching up, from the end of its first pass.
     progress: Mutex<Option<catch_up::Progress>>,
+    /// The progress within a pass.
+    steps: steps::Steps,
     /// The member that is out of date, if catching up can do without it.
     dispensable: Mutex<Option<NodeId>>,
     /// The owners that a precaution does without, because they have lost their catalog and exchange no records.
@@ -91,6 +94,7 @@ impl Recovery {
             data_dir,
             file_errors: LogLimiter::new(1, FILE_WARNING_INTERVAL),
             progress: Mutex::default(),
+            steps: steps::Steps::default(),
             dispensable: Mutex::default(),
             rejecting: Mutex::default(),
             comparison_needs: Mutex::default(),

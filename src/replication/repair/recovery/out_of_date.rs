@@ -69,9 +69,11 @@ pub(crate) async fn discard_records(repairer: &Repairer, entry: OutOfDate) -> Re
             return Err("the catalog has changed".to_owned());
         }
         let is_overdue = retrying_since.is_some_and(|since| since.elapsed() >= REPORT_DELAY);
+        let step = &repairer.recovery.steps.begin("compare", "discards its outdated records", pending.len());
         let compare = move |partition: PartitionId| async move {
             let compared = compare_partition(repairer, partition, is_overdue).await;
             track("compare the records of a returning member", "", &compared);
+            step.advance();
             compared.is_err().then_some(partition)
         };
         let failed: Vec<Option<PartitionId>> =

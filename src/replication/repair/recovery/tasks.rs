@@ -1,10 +1,12 @@
 //! Presents recovery as tasks, so that administrators see its progress and the members that it waits for.
 
+use crate::common::env::millis;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::recovery::awaited::is_given_up;
 use crate::wire::tasks::{Task, TaskKind, TaskState};
 
-/// Returns the task of catching up while that is in progress, and the task of settling promises while that is blocked.
+/// Returns the task of catching up while that is in progress, one for each of its long steps, and the task of settling
+/// promises while that is blocked.
 pub(crate) fn tasks(repairer: &Repairer) -> Vec<Task> {
     let name = repairer.own_name();
     // Older releases could not decode another kind of task.
@@ -36,6 +38,16 @@ pub(crate) fn tasks(repairer: &Repairer) -> Vec<Task> {
             total: progress.total as u64,
             began_ms: progress.began_ms,
             ..task("catch-up", "catches up with the other owners", repairer.describe_unavailable(progress.needed))
+        });
+    }
+    for step in repairer.recovery.steps.lasting() {
+        let active_ms = millis(step.began.elapsed());
+        tasks.push(Task {
+            done: step.done(),
+            total: step.total,
+            active_ms,
+            began_ms: repairer.env.wall_ms().saturating_sub(active_ms),
+            ..task(step.id, step.what, Vec::new())
         });
     }
     let mut needed = repairer.recovery.settling_needs.lock().clone();
