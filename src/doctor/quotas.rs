@@ -41,12 +41,11 @@ fn displaced_caches(report: &NodeReport) -> Option<Finding> {
         summary: format!("the caches on {node} are shrinking, because tombstones take their memory"),
         evidence: format!(
             "it evicts keys for lack of memory, and holds {cache_keys} cached keys and {tombstones} tombstones; an evicted \
-             or deleted key uses memory until its tombstone is collected, by default after 10 to 16 minutes"
+             or deleted key uses memory until its tombstone is collected, by default after 10 to 20 minutes"
         ),
-        remedy:
-            "raise the memory limit (the cgroup limit and storage.memory_limit_mib) or add nodes, so that the keys \
-                 written in 16 minutes fit too, or write fewer new keys"
-                .to_owned(),
+        remedy: "raise the memory limit (the cgroup limit and storage.memory_limit_mib) or add nodes, so that the \
+                 tombstones fit too, or write fewer new keys"
+            .to_owned(),
     })
 }
 
