@@ -14,6 +14,8 @@ use crate::wire::atomic::BundleId;
 
 /// Work counts as progress once it has lasted this long.
 const WORK_TIME_MIN: Duration = Duration::from_millis(50);
+/// A load is quick if this many of its duration fit into the grace period.
+const QUICK_LOADS: u32 = 6;
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Subject {
@@ -58,6 +60,14 @@ impl Progress {
         self.set(Subject::Sequencer(namespace.clone()), Instant::now() + WORK_TIME_MIN + self.grace);
     }
 
+    /// Records that a sequencer has just loaded keys. Another owner would start with an empty cache, so a quick load counts as
+    /// progress. A slow one may be due to this owner's disk or links.
+    pub(super) fn record_load(&self, namespace: &Namespace, duration: Duration) {
+        if duration <= self.grace / QUICK_LOADS {
+            self.record(namespace);
+        }
+    }
+
     /// Runs work of a sequencer that would take as long on any other owner.
     pub(super) async fn during<F: Future>(&self, namespace: &Namespace, work: F) -> F::Output {
         let started = Instant::now();
@@ -74,44 +84,20 @@ impl Progress {
     }
 }
 
-/// The consecutive loads of one batch. Each level of a tree takes a round trip, and another owner would start with an empty
-/// cache. Many quick loads therefore count as progress, whereas slow ones may be due to this owner's disk or links.
-pub(super) struct LoadChain {
-    replica_timeout: Duration,
-    /// The total duration of the quick loads.
-    time: Duration,
-}
-
-impl LoadChain {
-    pub(super) fn new(replica_timeout: Duration) -> Self {
-        Self { replica_timeout, time: Duration::ZERO }
-    }
-
-    /// Adds a load that has finished, and returns whether it counts as progress.
-    pub(super) fn add(&mut self, duration: Duration) -> bool {
-        if duration > self.replica_timeout / 6 {
-            return false;
-        }
-        self.time += duration;
-        self.time >= self.replica_timeout / 2
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use tokio::time::sleep;
 
     use super::*;
 
-    #[test]
-    fn only_many_quick_loads_count() {
-        let first_progress = |load_ms| {
-            let mut chain = LoadChain::new(Duration::from_millis(500));
-            (1..=20).find(|_| chain.add(Duration::from_millis(load_ms)))
-        };
-        assert_eq!(first_progress(50), Some(5));
-        assert_eq!(first_progress(1), None);
-        assert_eq!(first_progress(200), None);
+    #[tokio::test(start_paused = true)]
+    async fn only_quick_loads_count() {
+        let progress = Progress::new(Duration::from_millis(500));
+        let bundle = BundleId { namespace: Namespace::default(), session: 1, sequence: 1 };
+        progress.record_load(&bundle.namespace, Duration::from_millis(200));
+        assert!(!progress.includes(&bundle));
+        progress.record_load(&bundle.namespace, Duration::from_millis(50));
+        assert!(progress.includes(&bundle));
     }
 
     #[tokio::test(start_paused = true)]

@@ -26,7 +26,7 @@ use crate::replication::coordinate::atomic::execute::Environment;
 use crate::replication::coordinate::atomic::flushed::Flushed;
 use crate::replication::coordinate::atomic::memory::BatchMemory;
 use crate::replication::coordinate::atomic::notifications::{self, Awaited, Publication};
-use crate::replication::coordinate::atomic::progress::{LoadChain, Progress};
+use crate::replication::coordinate::atomic::progress::Progress;
 use crate::replication::coordinate::atomic::register::{self, Register};
 use crate::replication::coordinate::atomic::request::{Request, Response};
 use crate::replication::coordinate::atomic::space::{Space, SpaceMonitor};
@@ -256,6 +256,7 @@ impl Sequencer {
             }
             Err(ServeError::Condition(_)) => {
                 coverage::reached(Branch::AtomicBatchRepeated);
+                tracing::debug!(namespace = %self.place.namespace, "another sequencer has changed the register; will retry");
                 meters.atomic_conflicts.increment();
                 self.batch.lock().retry(Instant::now());
                 self.batch.lock().drop_abandoned();
@@ -329,7 +330,6 @@ impl Sequencer {
         if space != Space::Full {
             leases::expire(&mut self.draft.lock().batch.header, environment.now_ms);
         }
-        let mut chain = LoadChain::new(coordinator.timeouts.replica);
         loop {
             let prefers_disk = storage.is_disk_faster(last_read_time);
             match self.run_transactions(&environment, prefers_disk, deadline).await? {
@@ -338,8 +338,8 @@ impl Sequencer {
                     let started = Instant::now();
                     self.load(&storage, required).await?;
                     last_read_time = started.elapsed();
-                    if chain.add(last_read_time) && fitness(&coordinator, coordinator.id) == Fitness::Healthy {
-                        self.progress.record(&self.place.namespace);
+                    if fitness(&coordinator, coordinator.id) == Fitness::Healthy {
+                        self.progress.record_load(&self.place.namespace, last_read_time);
                     }
                 }
                 Pause::Probe(node) => self.probe(node).await,
