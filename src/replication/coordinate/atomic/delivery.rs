@@ -135,6 +135,7 @@ impl Delivery {
                 Err(error) => error,
             };
 
+            tracing::debug!(request = %trace_id(bundle), namespace = %place.namespace, %error, "failed to deliver a bundle");
             bundle.is_repeated |= verb == Verb::Write && error.may_have_applied();
             coverage::reached_if(bundle.is_repeated, Branch::AtomicBundleRepeated);
             let register = (&place.namespace, &InternalKey::Register.key(&[])[..]);
@@ -294,8 +295,7 @@ impl Delivery {
     ) -> Result<BundleReply, ServeError> {
         let coordinator = &self.coordinator;
         debug_assert_ne!(node, coordinator.id, "a node does not send messages to itself");
-        let trace = TraceId(bundle.session.wrapping_add(bundle.sequence));
-        let options = CallOptions { trace, deadline, layout: Some(view.version()) };
+        let options = CallOptions { trace: trace_id(&bundle), deadline, layout: Some(view.version()) };
         match coordinator.peers.request(node, rpc::Request::Bundle(bundle), options).await {
             Ok(Reply::Bundle(reply)) => Ok(charge_reply(&coordinator.reply_memory, reply)),
             Ok(Reply::Error(error)) => Err(error),
@@ -327,6 +327,7 @@ impl Delivery {
         let mut permit = None;
         loop {
             if let Some((node, relay)) = self.next_hop(place.owners(&view).read, bundle.relay, sender, contention) {
+                tracing::debug!(request = %trace_id(&bundle), namespace = %place.namespace, %node, "passing a bundle on");
                 // Only that owner knows whether the bundle makes progress, so this node watches it for the sender.
                 let attempt = self.plan_attempts(place, &bundle, deadline).start_next(Instant::now());
                 let limit = attempt.map_or(TimeLimit::Unlimited, |(_, limit)| limit);
@@ -454,6 +455,10 @@ async fn late_reply(abandoned: &mut Option<PendingReply<'_>>, verb: Verb) -> Bun
         }
     }
     std::future::pending().await
+}
+
+fn trace_id(bundle: &Bundle) -> TraceId {
+    TraceId(bundle.session.wrapping_add(bundle.sequence))
 }
 
 fn sequencer_error(view: &ClusterView, node: NodeId, error: PeerError) -> ServeError {
