@@ -13,6 +13,7 @@ use futures_util::future::join_all;
 
 use crate::common::env::{pause, track, wait_idle};
 use crate::model::types::{Copies, NodeId, NodeName};
+use crate::placement::catalog::Catalog;
 use crate::placement::layout::{Layout, Stage};
 use crate::placement::view::ClusterView;
 use crate::replication::replica::locator::Owners;
@@ -137,7 +138,7 @@ impl Rebalancer {
     }
 
     /// Checks whether `layout` makes this node serve partitions that it has neither owned in `previous` nor copied.
-    pub(super) fn has_missed_copy(&self, previous: &ClusterView, layout: &Layout) -> bool {
+    pub(super) fn has_missed_copy(&self, previous: &ClusterView, layout: &Layout, catalog: &Arc<Catalog>) -> bool {
         let before = previous.layout();
         let was_copying = before.stage() == Some(Stage::Copying);
         let may_have_passed_copying = was_copying || layout.version > before.version + 1;
@@ -149,8 +150,9 @@ impl Rebalancer {
             return false;
         }
 
-        // The layout may be valid only together with a newer catalog. A needless catch-up is harmless.
-        let Ok(view) = previous.becoming(previous.info().with_layout(layout.clone())) else { return true };
+        // The layout no longer places a dropped namespace, which would seem to get other owners under the previous catalog.
+        let info = previous.info().with_layout(layout.clone());
+        let Ok(view) = previous.becoming_with_catalog(info, catalog.clone()) else { return true };
         let mut compared: Vec<(Copies, Copies)> = Vec::new();
         for (namespace, copies) in view.copies_of_each() {
             let (Some(earlier), Some(ring)) = (previous.copies(namespace), view.ring(copies)) else { continue };

@@ -35,7 +35,7 @@ impl Rebalancer {
             Some(catalog) => self.keep_revocations(previous_view.catalog(), catalog)?,
             None => previous_view.catalog().clone(),
         };
-        let has_missed_copy = self.has_missed_copy(&previous_view, &layout);
+        let has_missed_copy = self.has_missed_copy(&previous_view, &layout, &catalog);
         let saved = async {
             let mut guard = guard;
             if has_missed_copy {

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use dynamomini::client::{Client, GetOptions, PutOptions};
+use dynamomini::cluster::NamespaceSettings;
 use dynamomini::common::coverage::{self, Branch};
 use dynamomini::doctor::{self, Kind, ProcessState, QueryResult};
 use dynamomini::model::hash::ClusterHash;
 use dynamomini::net::TransportSettings;
-use dynamomini::placement::layout::{Change, Obstacle};
+use dynamomini::placement::layout::{Change, Obstacle, Stage};
 use dynamomini::placement::view::ClusterView;
 use dynamomini::storage::Durability;
 use dynamomini::types::{Consistency, Copies, Namespace, Partitions};
@@ -181,6 +182,34 @@ fn change_waits_for_a_member_that_a_quorum_needs() {
 
         cluster.restart_node(4).await;
         wait_until_stable(&cluster).await;
+    });
+}
+
+/// A node that catches up serves no reads, which would leave the partitions of the dead member without a majority.
+#[test]
+fn dropping_an_atomic_namespace_during_a_copy_starts_no_catch_up() {
+    simulate(1, 0.0, |simulation| async move {
+        let setup = Setup { nodes: 5, level: Some(Consistency::All), ..durable_setup(false) };
+        let mut cluster = start_cluster_with(&simulation, setup).await;
+        let leave = Change::Leave { name: node(1) };
+        let dead = gaining_member(&cluster, &leave);
+        let admin = cluster.pinned(1, 1).await;
+        let namespace = Namespace::new("orders").unwrap();
+        let mut settings = NamespaceSettings::default();
+        settings.atomic = Some(true);
+        admin.create_namespace(namespace.clone(), None, settings).await.unwrap();
+
+        cluster.crash(dead);
+        sleep(Duration::from_secs(15)).await;
+        cluster.change_layout(1, leave).await.unwrap();
+        let is_copying = |number| cluster.layout_of(number).layout.stage() == Some(Stage::Copying);
+        wait_until("all members are copying", async || cluster.running().into_iter().all(is_copying)).await;
+
+        admin.drop_namespace(namespace).await.unwrap();
+        let version = cluster.layout_of(1).layout.version;
+        let has_adopted = |number| cluster.layout_of(number).layout.version == version;
+        wait_until("all members have the catalog", async || cluster.running().into_iter().all(has_adopted)).await;
+        assert!(!has_reached(&coverage::take(), Branch::CopyMissed));
     });
 }
 
