@@ -11,12 +11,14 @@ use crate::model::types::TraceId;
 use crate::net::trust::Verdict;
 use crate::net::{FIRST_PROTOCOL, Identity, Incoming, Peer};
 use crate::node::core::Core;
+use crate::placement::view::{Atomicity, ClusterView};
 use crate::replication::coordinate::ClientKind;
 use crate::replication::coordinate::scope::{OwnedScope, StageTimings, TraceIds};
 use crate::replication::replica::in_flight::WorkGuard;
 use crate::replication::stats::RequestOutcome;
+use crate::wire::backup::BackupRequest;
 use crate::wire::properties::{AwaitedBy, RequestKind};
-use crate::wire::rpc::{Reply, Traced};
+use crate::wire::rpc::{Reply, Request, Traced};
 
 /// The maximum time that a coordinator reserves for its response to reach the caller. The coordinator stops waiting for
 /// replicas when only the reserved time is left before the caller's deadline.
@@ -43,6 +45,17 @@ pub(crate) struct Caller<'a> {
 }
 
 impl<'a> Caller<'a> {
+    /// Checks whether a client's request will wait until its namespace has become atomic.
+    fn waits_for_conversion(&self, request: &Request, view: &ClusterView) -> bool {
+        let namespace = match request {
+            Request::Get(_) | Request::Submit(_) => request.namespace(),
+            Request::Backup(BackupRequest::Merge(merge)) => Some(&merge.namespace),
+            _ => request.as_write().map(|put| &put.namespace),
+        };
+        !matches!(self.identity, Identity::Node(_))
+            && namespace.is_some_and(|namespace| view.atomicity(namespace) == Atomicity::Converting)
+    }
+
     pub(super) fn of(incoming: &'a Incoming) -> Self {
         let Incoming { peer, arrived, transit_delay: late, deadline, body, .. } = incoming;
         Self {
@@ -143,17 +156,21 @@ impl RequestTracker {
         tracker.trace_ids = traced.map_or(TraceIds::NONE, TraceIds::batched);
         tracker.is_long_poll = awaited == AwaitedBy::Nothing;
         let work = if tracker.is_long_poll { WorkGuard::default() } else { core.in_flight.begin() };
-        tracker.layout_guard = (awaited == AwaitedBy::OwnershipChanges).then(|| core.layout_users.begin());
+        let layout_guard = (awaited == AwaitedBy::OwnershipChanges).then(|| core.layout_users.begin());
+        // Read the layout only after registering the request. An ownership change waits for all registered requests that
+        // use an earlier layout. In the opposite order, this request could read the old layout without the change
+        // waiting for it.
+        let view = core.view();
+        // A conversion must not wait for a request that waits for the conversion. A sequencer registers its own work.
+        let is_held = traced.is_some_and(|traced| caller.waits_for_conversion(&traced.request, &view));
+        tracker.layout_guard = layout_guard.filter(|_| !is_held);
 
         let scope = OwnedScope {
             trace: traced.map_or(TraceId::NONE, |traced| traced.trace),
             arrived: caller.arrived,
             sent: caller.sent,
             deadline: caller.respond_by(),
-            // Read the layout version only after registering the request above. An ownership change waits for all
-            // registered requests that use an earlier layout. In the opposite order, this request could read the old
-            // layout without the change waiting for it.
-            layout: core.view().version(),
+            layout: view.version(),
             stages: StageTimings::default(),
             work,
         };

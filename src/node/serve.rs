@@ -21,6 +21,7 @@ use crate::node::examine::ExplainGuard;
 use crate::node::rate_limit::{Receipt, Usage};
 use crate::node::request::{Caller, RequestTracker};
 use crate::node::{backup, catalog, examine, merge, rights, status, tasks, watch};
+use crate::placement::view::Atomicity;
 use crate::replication::coordinate::scope::{OwnedScope, RequestScope, Respond, StageTimings};
 use crate::replication::coordinate::{ClientPut, atomic, consensus};
 use crate::replication::repair::{gc, recovery, sync};
@@ -189,8 +190,23 @@ impl Serve {
     fn start(&self, caller: Caller<'_>, request: Normalized, scope: OwnedScope, respond: impl Respond<Reply>) {
         let coordinator = &self.0.coordinator;
         let sender = if let Identity::Node(name) = caller.identity { Some(ClusterHash::node_id(name)) } else { None };
-        let atomic =
-            |namespace: &Namespace| Some(&self.0.atomic).filter(|atomic| atomic.serves(&self.0.view(), namespace));
+        let view = self.0.view();
+        let namespace = match &request {
+            Normalized::Write(write) => Some(&write.put.namespace),
+            Normalized::Other(Request::Get(get)) => Some(&get.namespace),
+            Normalized::Other(Request::Submit(submission)) if sender.is_none() => Some(&submission.namespace),
+            _ => None,
+        };
+        // A conversion waits for the requests that began under an earlier layout, here or at their sender. They must not
+        // wait for it in turn.
+        if let Some(namespace) = namespace
+            && (sender.is_some() || scope.layout < view.version())
+            && view.atomicity(namespace) == Atomicity::Converting
+        {
+            return respond(Err(ServeError::Unavailable(format!("namespace {namespace} is becoming atomic"))), &scope);
+        }
+
+        let atomic = |namespace: &Namespace| Some(&self.0.atomic).filter(|atomic| atomic.serves(&view, namespace));
         match request {
             Normalized::Write(ClientWrite { put, mode, age }) => {
                 let (resolves_duplicates, client_kind) = (caller.resolves_duplicates(), caller.client_kind());

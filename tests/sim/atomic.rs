@@ -15,6 +15,7 @@ use dynamomini::model::collection::{EncodedValue, Value};
 use dynamomini::model::internal_key::{InternalKey, PageSource};
 use dynamomini::model::record;
 use dynamomini::model::version::{RequestId, Siblings, Stamp};
+use dynamomini::placement::layout::Stage;
 use dynamomini::storage::{Durability, StorageKey};
 use dynamomini::types::{Consistency, Namespace};
 use dynamomini::wire::backup::{BackupRequest, MergeRequest};
@@ -793,6 +794,37 @@ fn conversion_keeps_the_data_and_fails_no_command() {
             assert!(error.to_string().contains("export"), "{error}");
         });
     }
+}
+
+/// Some native requests arrive after their node has adopted the last stage, and before it waits for its earlier requests.
+#[test]
+fn conversion_does_not_wait_for_the_requests_that_wait_for_it() {
+    simulate(3, 0.0, |simulation| async move {
+        let setup = Setup { nodes: 3, survives_crash: true, ..Setup::default() };
+        let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        let native = cluster.client(1).await;
+        native.alter_namespace(Namespace::default(), atomic()).await.unwrap();
+        let stage = || cluster.layout_of(1).layout.stage();
+        while stage() != Some(Stage::Copying) {
+            sleep(Duration::from_millis(5)).await;
+        }
+
+        let read = async |index: usize| {
+            while stage().is_some() {
+                // A read that meets a change of the layout may be rejected.
+                drop(native.get(format!("k{index}")).await);
+                sleep(Duration::from_millis(1)).await;
+            }
+        };
+        let increment = async {
+            while stage().is_some() {
+                let reply = cluster.listeners.connection(1).call("INCR counter").await;
+                assert!(matches!(reply, Reply::Integer(_)), "{reply}");
+                sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::join!(join_all((0..8).map(&read)), increment);
+    });
 }
 
 /// A key's first record after a conversion does not cover the versions that it replaces. Neither a session nor a node
