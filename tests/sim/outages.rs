@@ -303,6 +303,38 @@ fn contended_keys_avoid_a_distant_owner() {
     });
 }
 
+/// Node 2 misses the writes, so the reads of node 1 need consensus. It is the preferred owner of some keys.
+#[test]
+fn reads_leave_an_owner_that_is_cut_off_from_the_others() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, Setup { nodes: 4, ..Setup::default() }).await;
+        cluster.partition(&[2], &[3, 4], true);
+        sleep(SETTLE_TIME).await;
+        for index in 0..60 {
+            assert_eq!(cluster.listeners.connection(3).call(&format!("SET k{index} v")).await, Reply::ok());
+        }
+        for index in 0..60 {
+            assert_eq!(cluster.listeners.connection(1).call(&format!("GET k{index}")).await, Reply::bulk("v"));
+        }
+    });
+}
+
+#[test]
+fn reads_of_expired_keys_leave_an_owner_that_is_cut_off_from_the_others() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, Setup { nodes: 4, ..Setup::default() }).await;
+        let mut redis = cluster.listeners.connection(1);
+        for index in 0..60 {
+            assert_eq!(redis.call(&format!("SET k{index} v PX {}", SETTLE_TIME.as_millis())).await, Reply::ok());
+        }
+        cluster.partition(&[2], &[3, 4], true);
+        sleep(SETTLE_TIME + PROMPT).await;
+        for index in 0..60 {
+            assert_eq!(redis.call(&format!("EXISTS k{index}")).await, Reply::Integer(0));
+        }
+    });
+}
+
 #[test]
 fn removed_node_is_not_counted() {
     simulate(1, 0.0, |simulation| async move {

@@ -16,6 +16,7 @@ use crate::model::version::Siblings;
 use crate::placement::quorum::Quorum;
 use crate::replication::coordinate::consensus;
 use crate::replication::coordinate::coordinator::Coordinator;
+use crate::replication::coordinate::forward::misses_working_node;
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::replica::locator::KeyLocation;
 use crate::storage::StorageKey;
@@ -53,6 +54,7 @@ impl ExpiredRead<'_> {
             if self.is_sloppy { now + scope.deadline.saturating_duration_since(now) / 2 } else { scope.deadline };
         let (key, scope) = (&self.location.storage_key, RequestScope { deadline, ..scope });
 
+        let mut may_repeat = !self.is_sloppy;
         loop {
             let wall_ms = coordinator.env.wall_ms();
             let read = to_result(&state, wall_ms);
@@ -82,6 +84,11 @@ impl ExpiredRead<'_> {
                         }
                         Err(error) => error,
                     }
+                }
+                // The next attempt avoids the owner that has failed. It is conditional, so repeating it is harmless.
+                Err(error) if may_repeat && Instant::now() < deadline && misses_working_node(&error, coordinator) => {
+                    may_repeat = false;
+                    continue;
                 }
                 Err(error) => error,
             };

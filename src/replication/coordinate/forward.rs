@@ -10,6 +10,7 @@ use crate::membership::members::peers::{CallOptions, PeerError};
 use crate::model::hash::ClusterHash;
 use crate::model::types::{NodeId, TraceId};
 use crate::placement::quorum::Quorum;
+use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::call::{PeerCall, Response};
 use crate::replication::coordinate::failover::{self, Action, Attempts, Watchdog};
 use crate::replication::coordinate::machine::{Event, Step};
@@ -120,12 +121,11 @@ impl Forwarding {
                 Some(error @ ServeError::Condition(_)) => return Forward::Finish(Err(error)),
                 Some(error) => {
                     // The owner may be the only one that is cut off, so a retry should start at another owner.
-                    if let ServeError::Quorum(quorum) = &error
-                        && !error.is_full()
-                        && !error.has_old_layout()
-                        && misses_working_node(quorum, step)
-                    {
+                    if misses_working_node(&error, step.shared) {
                         step.shared.peers.avoid(node);
+                        if self.failover == Failover::Repeat {
+                            return self.leave(node, error.into(), step);
+                        }
                     }
                     let is_in_doubt = self.attempts.in_doubt() > 0 || error.may_have_applied();
                     if self.failover != Failover::Supersede || !is_in_doubt {
@@ -216,10 +216,11 @@ impl Forwarding {
 
 /// Checks whether an owner has missed its quorum for lack of a node that works as far as this node knows. Otherwise every
 /// owner would fail alike, and avoiding them would only make this node compete with their proposers and sequencers.
-fn misses_working_node(quorum: &QuorumFailure, step: &Step<'_>) -> bool {
+pub(super) fn misses_working_node(error: &ServeError, base: &NodeHandles) -> bool {
+    let ServeError::Quorum(quorum) = error else { return false };
+    let is_working = |node| base.serves(node, ReadScope::All) && base.peer(node).state() == PeerState::Responsive;
     let mut missing = quorum.missing.iter().map(|(name, _)| ClusterHash::node_id(name));
-    missing
-        .any(|node| step.shared.serves(node, ReadScope::All) && step.shared.peer(node).state() == PeerState::Responsive)
+    !error.is_full() && !error.has_old_layout() && missing.any(is_working)
 }
 
 fn set_timer(watchdog: &Watchdog, step: &mut Step<'_>) {
