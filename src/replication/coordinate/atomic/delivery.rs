@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::common::coverage::{self, Branch};
 use crate::common::env::Backoff;
 use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
+use crate::membership::swim::StorageHealth;
 use crate::model::internal_key::InternalKey;
 use crate::model::keyspace::Keyspace;
 use crate::model::types::{Consistency, NodeId, TraceId};
@@ -38,6 +39,9 @@ use crate::wire::rpc::{self, Reply, Verb};
 
 /// The bounds of the delay after every owner has failed.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
+/// The delay between the passes of a bundle of upkeep while the store of an owner is down. That can last for hours, in which
+/// the background jobs keep sending such bundles, and every attempt transfers the register.
+const UPKEEP_BACKOFF: Duration = Duration::from_secs(1);
 /// The time after which a bundle is no longer repeated, in replica timeouts. A request with a much longer deadline, such as
 /// one of a backup, would otherwise keep the owners busy long after its client has gone.
 const RETRY_TIMEOUTS: u32 = 10;
@@ -153,7 +157,17 @@ impl Delivery {
             // Otherwise, try the next owner at once. After the last one, back off and start another pass.
             let is_candidate = |node: &NodeId| !coordinator.peer(*node).state().has_failed();
             let has_candidate = !starts_over && attempts.started() > 0 && attempts.untried().iter().any(is_candidate);
-            let delay = if has_candidate { Duration::ZERO } else { backoff.next(&mut coordinator.env.rng("backoff")) };
+            let has_failed_store = |node: &NodeId| {
+                let peer = coordinator.peer(*node);
+                peer.is_connected() && peer.storage() == StorageHealth::Down
+            };
+            let delay = if has_candidate {
+                Duration::ZERO
+            } else if !starts_over && is_upkeep(&bundle.transactions) && owners.iter().any(has_failed_store) {
+                UPKEEP_BACKOFF
+            } else {
+                backoff.next(&mut coordinator.env.rng("backoff"))
+            };
             if Instant::now() + delay + BACKOFF.0 >= retry_until || coordinator.env.is_stopping() {
                 return Err(error);
             }
@@ -461,6 +475,14 @@ fn trace_id(bundle: &Bundle) -> TraceId {
     TraceId(bundle.session.wrapping_add(bundle.sequence))
 }
 
+/// Checks whether a bundle has only the transactions that the expiry job repeats until they succeed.
+fn is_upkeep(transactions: &[(Transaction, u64)]) -> bool {
+    !transactions.is_empty()
+        && transactions
+            .iter()
+            .all(|(transaction, _)| matches!(transaction, Transaction::Flush | Transaction::Expire(_)))
+}
+
 fn sequencer_error(view: &ClusterView, node: NodeId, error: PeerError) -> ServeError {
     let reason = error.reason.prefixed(&format!("sequencer at {}: ", view.name_of(node)));
     if error.maybe_executed { ServeError::uncertain(reason) } else { ServeError::unavailable(reason) }
@@ -473,6 +495,15 @@ fn no_response(view: &ClusterView, node: NodeId) -> ServeError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::blob::Blob;
+
+    #[test]
+    fn bundle_with_a_client_or_a_cancellation_is_not_upkeep() {
+        let key = || Blob(Bytes::from_static(b"key"));
+        assert!(is_upkeep(&[(Transaction::Flush, 0), (Transaction::Expire(key()), 0)]));
+        assert!(!is_upkeep(&[(Transaction::Flush, 0), (Transaction::Get(key()), 0)]));
+        assert!(!is_upkeep(&[]));
+    }
 
     #[test]
     fn only_a_lost_bundle_returns_to_its_sender() {
