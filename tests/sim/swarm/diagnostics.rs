@@ -6,10 +6,12 @@ use std::time::Duration;
 use dynamomini::client::Client;
 use dynamomini::doctor::{self, Finding, Kind, QueryResult};
 use dynamomini::model::record;
+use dynamomini::replication::limits::STORE_SIZE_CACHE_TTL;
 use dynamomini::storage::Health;
 use dynamomini::types::{Bucket, Consistency, Namespace};
 use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
 use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, NODES_MAX, address};
 use crate::ownership::node;
@@ -19,7 +21,7 @@ use crate::swarm::applications::registers::Registers;
 use crate::swarm::change::OwnershipChange;
 use crate::swarm::faults::{Fault, Injector, Layer};
 use crate::swarm::plan::{Feature, LOGINS, Plan, namespace};
-use crate::swarm::resources::idle_value;
+use crate::swarm::resources::{SWEEP_TIME_MAX, idle_value};
 use crate::swarm::summary::{Situation, encountered};
 use crate::swarm::timeline::{Impairment, Scope, Window, component, has_healthy_group, is_quorum, number, numbers};
 use crate::swarm::violation::{Symptom, Violation};
@@ -239,20 +241,34 @@ impl<'a> Inspection<'a> {
         (lag == 0.0).then(|| Symptom::WrongLag.with(format!("a site lacks {missing}, but no node reports a lag")))
     }
 
+    /// Checks the number of records that a node reports. The node caches that number, and the sweep of an atomic namespace
+    /// writes without any client, so a difference counts once the store has kept its size for the lifetime of the cache.
+    async fn check_record_count(&self, member: usize) -> Option<Violation> {
+        let engine = &self.cluster.engines()[&member];
+        let deadline = Instant::now() + SWEEP_TIME_MAX;
+        let mut earlier = None;
+        loop {
+            let status = self.cluster.node(member).observer().status().await;
+            let data = records(engine, self.cluster.info.partitions.buckets()).await.len();
+            let all = data + records(engine, [Bucket::SYSTEM].into_iter()).await.len();
+            if (data..=all).contains(&usize::try_from(status.keys).unwrap()) && status.hints == 0 {
+                return None;
+            }
+            if status.hints > 0 || earlier == Some(data) || Instant::now() >= deadline {
+                let details =
+                    format!("n{member} has {data} records, but reports {} and {} hints", status.keys, status.hints);
+                return Some(Symptom::WrongKeyCount.with(details));
+            }
+            earlier = Some(data);
+            sleep(STORE_SIZE_CACHE_TTL).await;
+        }
+    }
+
     /// Checks the counts of a cluster whose replicas agree.
     pub(super) async fn check_counts(&self, registers: &Registers) -> Vec<Violation> {
         let mut violations = Vec::new();
         for member in self.intact_members() {
-            let engine = &self.cluster.engines()[&member];
-            let status = self.cluster.node(member).observer().status().await;
-            let data = records(engine, self.cluster.info.partitions.buckets()).await.len();
-            let all = data + records(engine, [Bucket::SYSTEM].into_iter()).await.len();
-            if !(data..=all).contains(&usize::try_from(status.keys).unwrap()) || status.hints > 0 {
-                let details =
-                    format!("n{member} has {data} records, but reports {} and {} hints", status.keys, status.hints);
-                violations.push(Symptom::WrongKeyCount.with(details));
-            }
-
+            violations.extend(self.check_record_count(member).await);
             if self.plan.has(Feature::Sites) {
                 let lag = idle_value(self.cluster, member, "dynamomini_site_lag_writes").await;
                 violations

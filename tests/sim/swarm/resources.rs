@@ -16,7 +16,7 @@ const QUIET_TIME: Duration = Duration::from_secs(4);
 const TRANSFER_PERIODS_MAX: usize = 3;
 /// The longest time that a healthy cluster needs for one batch of an atomic namespace, and for a whole sweep.
 const BATCH_TIME_MAX: Duration = Duration::from_secs(1);
-const SWEEP_TIME_MAX: Duration = Duration::from_secs(10);
+pub(super) const SWEEP_TIME_MAX: Duration = Duration::from_secs(10);
 /// The most that a node without clients may do per second and peer. A retry loop without a backoff does far more.
 const POLLS_MAX: u64 = 1_500;
 const BYTES_MAX: u64 = 40_000;
