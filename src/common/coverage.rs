@@ -127,6 +127,8 @@ branches! {
     AtomicBatchRepeated,
     /// A batch ran again, because an owner had set a fence meanwhile.
     AtomicBatchFenced,
+    /// A sequencer repeated a write of the register that a new layout had stopped halfway.
+    AtomicWriteResumed,
     /// A sequencer that could read its own store had to go back to reading a majority.
     AtomicCompletenessLost,
     /// A bundle that may have had an effect was sent again.

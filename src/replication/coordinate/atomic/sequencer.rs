@@ -41,6 +41,7 @@ use crate::replication::replica::in_flight::WorkGuard;
 use crate::replication::replica::quota::QuotaCheck;
 use crate::replication::replica::stopped_midway;
 use crate::wire::atomic::{BundleReply, Entry, RegisterHeader};
+use crate::wire::blob::Blob;
 use crate::wire::command::LiveValue;
 use crate::wire::error::ServeError;
 use crate::wire::pubsub::{COMMITTED_PROTOCOL, Origin};
@@ -522,13 +523,31 @@ impl Sequencer {
         };
         let has_reference = staged.is_some() || self.staged.is_some();
         self.is_bloated = has_reference || value.len() > Knob::RegisterSize.size(IDLE_REGISTER_BYTES_MAX);
-        let context = storage.write_register(value, context).await?;
+        let context = self.write_register(storage, value, context).await?;
         if let Some(record) = staged {
             self.draft.lock().register.reference = Some(record.reference);
             self.stager.on_chosen(&record);
             self.staged = Some(record);
         }
         Ok(context)
+    }
+
+    /// Replaces the register if it is unchanged, even if the layout changes meanwhile.
+    async fn write_register(
+        &self,
+        storage: &Storage,
+        value: Blob,
+        context: KeyContext,
+    ) -> Result<KeyContext, ServeError> {
+        let request = self.coordinator.next_id();
+        let error = match storage.write_register(request, value.clone(), context.clone()).await {
+            Ok(context) => return Ok(context),
+            Err(error) => error,
+        };
+        let has_new_layout = self.coordinator.view().version() > storage.view.version();
+        // Any other sequencer would have to complete the proposal too, so the senders should stay.
+        let repetition = self.progress.during(&self.place.namespace, storage.write_register(request, value, context));
+        Box::pin(resume_write(error, has_new_layout, repetition)).await
     }
 
     /// Ends a batch whose register was chosen or confirmed, and schedules the work that follows from it.
@@ -786,5 +805,49 @@ impl Sequencer {
         };
         self.start_applying(work);
         self.finish_applying().await
+    }
+}
+
+/// Handles a write of the register that has failed with `error`, and repeats it if a new layout has stopped it halfway. The next
+/// batch would have to complete the proposal anyway, and the bundles of this one would meanwhile have lost their turn.
+async fn resume_write(
+    error: ServeError,
+    has_new_layout: bool,
+    repetition: impl Future<Output = Result<KeyContext, ServeError>>,
+) -> Result<KeyContext, ServeError> {
+    if !(has_new_layout && error.has_old_layout() && error.may_have_applied()) {
+        return Err(error);
+    }
+    coverage::reached(Branch::AtomicWriteResumed);
+    // The error of the repetition says nothing about the first write, which may have been applied.
+    repetition.await.map_err(|later| {
+        tracing::debug!(error = %later, "failed to repeat a write of the register under a new layout");
+        error
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_write_that_a_layout_has_interrupted_is_resumed() {
+        let rejected = ServeError::OldLayout(2);
+        let interrupted = ServeError::uncertain(rejected.reason());
+        let timed_out = ServeError::Uncertain("timed out".to_owned());
+        let success = || ready(Ok(KeyContext::default()));
+        assert_eq!(resume_write(interrupted.clone(), true, success()).await, Ok(KeyContext::default()));
+        for (error, has_new_layout) in [(interrupted, false), (rejected, true), (timed_out, true)] {
+            assert_eq!(resume_write(error.clone(), has_new_layout, success()).await, Err(error));
+        }
+    }
+
+    #[tokio::test]
+    async fn resumed_write_stays_uncertain_after_a_conflict() {
+        let interrupted = ServeError::uncertain(ServeError::OldLayout(2).reason());
+        let conflict = ready(Err(ServeError::Condition("the key has changed".to_owned())));
+        assert_eq!(resume_write(interrupted.clone(), true, conflict).await, Err(interrupted));
     }
 }

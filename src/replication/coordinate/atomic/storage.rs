@@ -190,9 +190,14 @@ impl Storage {
     }
 
     /// Replaces the register if it is unchanged since `context` was obtained. Returns the context of the new value.
-    pub(super) async fn write_register(&self, value: Blob, context: KeyContext) -> Result<KeyContext, ServeError> {
+    /// A repetition with the same `request` also succeeds if the earlier write has been applied.
+    pub(super) async fn write_register(
+        &self,
+        request: RequestId,
+        value: Blob,
+        context: KeyContext,
+    ) -> Result<KeyContext, ServeError> {
         let position = context.position;
-        let request = self.coordinator.next_id();
         let write = Write::if_current(request, Some(value), context);
         let submission = Submission {
             namespace: self.place.namespace.clone(),
