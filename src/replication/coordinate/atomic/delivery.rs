@@ -157,13 +157,9 @@ impl Delivery {
             // Otherwise, try the next owner at once. After the last one, back off and start another pass.
             let is_candidate = |node: &NodeId| !coordinator.peer(*node).state().has_failed();
             let has_candidate = !starts_over && attempts.started() > 0 && attempts.untried().iter().any(is_candidate);
-            let has_failed_store = |node: &NodeId| {
-                let peer = coordinator.peer(*node);
-                peer.is_connected() && peer.storage() == StorageHealth::Down
-            };
             let delay = if has_candidate {
                 Duration::ZERO
-            } else if !starts_over && is_upkeep(&bundle.transactions) && owners.iter().any(has_failed_store) {
+            } else if !starts_over && is_upkeep(&bundle.transactions) && has_failed_store(coordinator, &owners) {
                 UPKEEP_BACKOFF
             } else {
                 backoff.next(&mut coordinator.env.rng("backoff"))
@@ -481,6 +477,12 @@ fn is_upkeep(transactions: &[(Transaction, u64)]) -> bool {
         && transactions
             .iter()
             .all(|(transaction, _)| matches!(transaction, Transaction::Flush | Transaction::Expire(_)))
+}
+
+/// Checks whether one of these owners is connected, but reports that its store is down.
+pub(super) fn has_failed_store(coordinator: &Coordinator, owners: &[NodeId]) -> bool {
+    let mut peers = owners.iter().map(|node| coordinator.peer(*node));
+    peers.any(|peer| peer.is_connected() && peer.storage() == StorageHealth::Down)
 }
 
 fn sequencer_error(view: &ClusterView, node: NodeId, error: PeerError) -> ServeError {

@@ -15,6 +15,7 @@ use crate::model::record;
 use crate::model::types::Bucket;
 use crate::placement::view::ClusterView;
 use crate::replication::coordinate::Coordinator;
+use crate::replication::coordinate::atomic::delivery::has_failed_store;
 use crate::replication::coordinate::atomic::sessions::AtomicNamespaces;
 use crate::replication::coordinate::atomic::storage::Place;
 use crate::replication::coordinate::consensus::preferred_owner;
@@ -34,6 +35,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time after which the replica should have the delete of a key. Otherwise the key is deleted again, which covers
 /// errors, full owners and a sequencer whose clock is behind.
 const RECHECK_MS: u64 = 2_000;
+/// The longest time for which a namespace is skipped after a bundle has failed while the store of an owner is down.
+const POSTPONEMENT_MAX: Duration = Duration::from_secs(20);
 /// The number of records that a scan reads at a time.
 const PAGE: (usize, usize) = (256, limits::SCAN_PAGE_BYTES);
 
@@ -46,10 +49,28 @@ struct Watched {
     is_flushed: bool,
 }
 
+/// The namespaces that wait for the store of an owner. Each attempt transfers the register, and a store can be down for hours.
+#[derive(Default)]
+struct Postponed(Vec<(Keyspace, Instant)>);
+
+impl Postponed {
+    fn add(&mut self, keyspace: &Keyspace, now: Instant) {
+        self.0.push((keyspace.clone(), now + POSTPONEMENT_MAX));
+    }
+
+    /// Checks whether a namespace must still wait. Its wait ends early once no store is down.
+    fn includes(&mut self, keyspace: &Keyspace, now: Instant, is_store_down: impl Fn() -> bool) -> bool {
+        self.0.retain(|(other, until)| now < *until && (other != keyspace || is_store_down()));
+        self.0.iter().any(|(other, _)| other == keyspace)
+    }
+}
+
 pub(super) async fn run(atomic: Arc<AtomicNamespaces>) {
     let coordinator = atomic.coordinator();
     let is_on = |view: &ClusterView| view.catalog().keyspace_events.publishes(EventFlag::Expired);
+    let is_store_down = |place: &Place| has_failed_store(coordinator, place.owners(&coordinator.view()).read);
     let mut namespaces = Vec::new();
+    let mut postponed = Postponed::default();
     loop {
         if !is_on(&coordinator.view()) {
             namespaces.clear();
@@ -60,6 +81,9 @@ pub(super) async fn run(atomic: Arc<AtomicNamespaces>) {
 
         let mut has_more = false;
         for watched in &mut namespaces {
+            if postponed.includes(&watched.place.keyspace, Instant::now(), || is_store_down(&watched.place)) {
+                continue;
+            }
             if !watched.is_flushed {
                 let flushed = atomic.flush(&watched.place.namespace, Instant::now() + STEP_TIMEOUT).await;
                 track("store the changes of a register", &watched.place.namespace, &flushed);
@@ -70,6 +94,9 @@ pub(super) async fn run(atomic: Arc<AtomicNamespaces>) {
             let deleted = delete_some(&atomic, &watched.place).await;
             track("delete expired keys", &watched.place.namespace, &deleted);
             has_more |= scanned == Ok(true) || deleted == Ok(true);
+            if (!watched.is_flushed || deleted.is_err()) && is_store_down(&watched.place) {
+                postponed.add(&watched.place.keyspace, Instant::now());
+            }
         }
         if has_more {
             tokio::task::yield_now().await;
@@ -181,4 +208,24 @@ async fn delete_some(atomic: &AtomicNamespaces, place: &Place) -> Result<bool, S
     });
     outcomes.into_iter().try_for_each(|outcome| outcome.map(drop))?;
     Ok(has_more)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn postponement_ends_with_its_time_or_the_failure() {
+        let [failed, other] = ["failed", "other"].map(|name| Keyspace::configured(&name.parse().unwrap()));
+        let now = Instant::now();
+        let mut postponed = Postponed::default();
+        postponed.add(&failed, now);
+        assert!(!postponed.includes(&other, now, || false));
+        assert!(postponed.includes(&failed, now + POSTPONEMENT_MAX / 2, || true));
+        assert!(!postponed.includes(&failed, now + POSTPONEMENT_MAX, || true));
+
+        postponed.add(&failed, now);
+        assert!(!postponed.includes(&failed, now, || false));
+        assert!(!postponed.includes(&failed, now, || true));
+    }
 }
