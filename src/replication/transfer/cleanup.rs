@@ -9,7 +9,6 @@
 //!
 //! A corrupt record cannot be handed over, and is deleted with the rest of its tree.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,8 +17,6 @@ use futures_util::future::join_all;
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::{self, run_concurrently, track};
-use crate::membership::members::peer::PeerState;
-use crate::membership::swim::StorageHealth;
 use crate::model::record;
 use crate::model::types::NodeId;
 use crate::placement::view::ClusterView;
@@ -28,6 +25,7 @@ use crate::replication::limits;
 use crate::replication::repair::sync::{self, Purpose};
 use crate::replication::replica::Cleanup;
 use crate::replication::replica::locator::Owners;
+use crate::replication::transfer::recipients::{is_unavailable, recipients};
 use crate::replication::transfer::{Rebalancer, orphans, poll_interval, tasks, wait_for_change};
 use crate::wire::sync::TreeId;
 
@@ -128,24 +126,6 @@ async fn round(rebalancer: &Arc<Rebalancer>, view: &ClusterView) -> bool {
     any_deleted
 }
 
-/// Returns the owners without which the trees of the latest round cannot be handed over.
-pub(super) fn needed_owners(rebalancer: &Rebalancer) -> BTreeSet<NodeId> {
-    let view = rebalancer.view();
-    let trees = rebalancer.ownership.state().cleanup_trees.clone();
-    let mut needed = BTreeSet::new();
-    for tree in trees {
-        let owners = recipients(&view, tree, &|owner| is_unavailable(rebalancer, owner));
-        needed.extend(owners.unwrap_or_else(|| Owners::of(&view, tree).read.to_vec()));
-    }
-    needed
-}
-
-/// Checks whether a member cannot take records now, and is unlikely to do so soon.
-fn is_unavailable(base: &NodeHandles, node: NodeId) -> bool {
-    let peer = base.peer(node);
-    peer.state() == PeerState::Down || peer.storage() == StorageHealth::Down
-}
-
 /// Checks whether this node is a member, and has hints that cannot be delivered now.
 fn has_waiting_hints(base: &NodeHandles, view: &ClusterView) -> bool {
     let is_awaited = |node: NodeId| is_unavailable(base, node) && base.replica.hint_budget().has_hints(node);
@@ -170,23 +150,6 @@ fn remaining_trees(base: &Rebalancer, view: &ClusterView) -> Vec<TreeId> {
         }
     }
     trees
-}
-
-/// Returns the available owners of a tree in the order of the handover, or `None` if the handover has to wait for the
-/// others.
-fn recipients(view: &ClusterView, tree: TreeId, is_unavailable: &dyn Fn(NodeId) -> bool) -> Option<Vec<NodeId>> {
-    let ring = view.ring(tree.copies)?;
-    let mut owners = ring.preference_list(tree.partition).to_vec();
-    let count = owners.len();
-    owners.retain(|owner| !is_unavailable(*owner));
-    let has_quorums = || view.has_all_quorums(tree.copies, ring, tree.partition, &|owner| owners.contains(owner));
-    if owners.is_empty() || owners.len() < count && !has_quorums() {
-        return None;
-    }
-    // Each owner reserves the partition for this node for a few seconds. Without a common order, two nodes that hand over
-    // trees of one partition could keep reserving an owner that the other one needs.
-    owners.sort_unstable();
-    Some(owners)
 }
 
 /// Hands a tree over to its owners and then deletes its records. Returns whether the tree is now empty, apart from
@@ -262,43 +225,4 @@ async fn delete_records(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: 
         }
     }
     Ok(dropped)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::model::types::{Copies, Namespace, NamespacePolicy, Partitions};
-    use crate::placement::layout::Layout;
-    use crate::wire::rpc::{ClusterInfo, MemberInfo};
-
-    /// Three nodes own every tree, in different orders of preference.
-    #[test]
-    fn recipients_have_a_common_order() {
-        let member = |number| MemberInfo {
-            name: format!("n{number}").parse().unwrap(),
-            quic: format!("n{number}:1"),
-            zone: "z".parse().unwrap(),
-            weight: 100,
-        };
-        let info = ClusterInfo {
-            cluster: "test".parse().unwrap(),
-            partitions: Partitions::new(16).unwrap(),
-            members: (1..=3).map(member).collect(),
-            namespaces: vec![(Namespace::default(), NamespacePolicy::default())],
-            node: "n1".parse().unwrap(),
-            layout: Layout::default(),
-        };
-        let view = ClusterView::new(info.with_initial_layout()).unwrap();
-        let nodes: Vec<NodeId> = view.members().keys().copied().collect();
-
-        let mut has_other_preference = false;
-        for partition in view.partitions().iter() {
-            let tree = TreeId { partition, copies: Copies::settled(3) };
-            has_other_preference |= Owners::of(&view, tree).read != nodes;
-            assert_eq!(recipients(&view, tree, &|_| false).unwrap(), nodes);
-            assert_eq!(recipients(&view, tree, &|owner| owner == nodes[0]).unwrap(), nodes[1..]);
-            assert_eq!(recipients(&view, tree, &|owner| owner != nodes[0]), None, "one owner is no quorum");
-        }
-        assert!(has_other_preference);
-    }
 }

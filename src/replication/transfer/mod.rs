@@ -34,6 +34,7 @@ mod orphans;
 mod out_of_date;
 mod progress;
 mod propose;
+mod recipients;
 mod serve;
 mod state_file;
 mod task_file;

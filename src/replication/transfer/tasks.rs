@@ -9,7 +9,7 @@ use crate::placement::layout::{Change, Layout, Stage};
 use crate::replication::base::NodeHandles;
 use crate::replication::transfer::progress::Progress;
 use crate::replication::transfer::task_file::{change_id, cleanup_id, copy_id};
-use crate::replication::transfer::{Rebalancer, cleanup, copy};
+use crate::replication::transfer::{Rebalancer, copy, recipients};
 use crate::wire::error::ServeError;
 use crate::wire::tasks::{Task, TaskKind, TaskState};
 
@@ -149,7 +149,7 @@ fn cleanup_task(rebalancer: &Rebalancer) -> Option<Task> {
     if progress.done >= progress.total || is_superseded {
         return None;
     }
-    let waits_for = rebalancer.describe_unavailable(cleanup::needed_owners(rebalancer));
+    let waits_for = rebalancer.describe_unavailable(recipients::needed_owners(rebalancer));
     let current = Task { what, state, waits_for, ..task(rebalancer, id, TaskKind::Shed, progress.since) };
     Some(with_progress(current, progress))
 }
