@@ -25,7 +25,7 @@ use crate::replication::limits;
 use crate::replication::repair::sync::{self, Purpose};
 use crate::replication::replica::Cleanup;
 use crate::replication::replica::locator::Owners;
-use crate::replication::transfer::recipients::{is_unavailable, recipients};
+use crate::replication::transfer::recipients::{self, is_unavailable};
 use crate::replication::transfer::{Rebalancer, orphans, poll_interval, tasks, wait_for_change};
 use crate::wire::sync::TreeId;
 
@@ -155,7 +155,7 @@ fn remaining_trees(base: &Rebalancer, view: &ClusterView) -> Vec<TreeId> {
 /// Hands a tree over to its owners and then deletes its records. Returns whether the tree is now empty, apart from
 /// records that are kept for a member that is unavailable.
 async fn clean_up(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: TreeId) -> bool {
-    let Some(owners) = recipients(view, tree, &|owner| is_unavailable(rebalancer, owner)) else { return false };
+    let Some(owners) = recipients::select(view, tree, &|owner| is_unavailable(rebalancer, owner)) else { return false };
     coverage::reached_if(owners.len() < Owners::of(view, tree).read.len(), Branch::HandoverWithoutAllOwners);
 
     let root_before = rebalancer.replica.current_root(tree);

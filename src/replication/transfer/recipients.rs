@@ -13,11 +13,7 @@ use crate::wire::sync::TreeId;
 
 /// Returns the available owners of a tree in the order of the handover, or `None` if the handover has to wait for the
 /// others.
-pub(super) fn recipients(
-    view: &ClusterView,
-    tree: TreeId,
-    is_unavailable: &dyn Fn(NodeId) -> bool,
-) -> Option<Vec<NodeId>> {
+pub(super) fn select(view: &ClusterView, tree: TreeId, is_unavailable: &dyn Fn(NodeId) -> bool) -> Option<Vec<NodeId>> {
     let ring = view.ring(tree.copies)?;
     let mut owners = ring.preference_list(tree.partition).to_vec();
     let count = owners.len();
@@ -38,7 +34,7 @@ pub(super) fn needed_owners(rebalancer: &Rebalancer) -> BTreeSet<NodeId> {
     let trees = rebalancer.ownership.state().cleanup_trees.clone();
     let mut needed = BTreeSet::new();
     for tree in trees {
-        let owners = recipients(&view, tree, &|owner| is_unavailable(rebalancer, owner));
+        let owners = select(&view, tree, &|owner| is_unavailable(rebalancer, owner));
         needed.extend(owners.unwrap_or_else(|| Owners::of(&view, tree).read.to_vec()));
     }
     needed
@@ -81,9 +77,9 @@ mod tests {
         for partition in view.partitions().iter() {
             let tree = TreeId { partition, copies: Copies::settled(3) };
             has_other_preference |= Owners::of(&view, tree).read != nodes;
-            assert_eq!(recipients(&view, tree, &|_| false).unwrap(), nodes);
-            assert_eq!(recipients(&view, tree, &|owner| owner == nodes[0]).unwrap(), nodes[1..]);
-            assert_eq!(recipients(&view, tree, &|owner| owner != nodes[0]), None, "one owner is no quorum");
+            assert_eq!(select(&view, tree, &|_| false).unwrap(), nodes);
+            assert_eq!(select(&view, tree, &|owner| owner == nodes[0]).unwrap(), nodes[1..]);
+            assert_eq!(select(&view, tree, &|owner| owner != nodes[0]), None, "one owner is no quorum");
         }
         assert!(has_other_preference);
     }

@@ -58,8 +58,9 @@ impl Postponed {
         self.0.push((keyspace.clone(), now + POSTPONEMENT_MAX));
     }
 
-    /// Checks whether a namespace must still wait. Its wait ends early once no store is down.
-    fn includes(&mut self, keyspace: &Keyspace, now: Instant, is_store_down: impl Fn() -> bool) -> bool {
+    /// Ends the waits that are over, and returns whether the namespace must still wait. Its wait ends early once no store
+    /// is down.
+    fn poll(&mut self, keyspace: &Keyspace, now: Instant, is_store_down: impl Fn() -> bool) -> bool {
         self.0.retain(|(other, until)| now < *until && (other != keyspace || is_store_down()));
         self.0.iter().any(|(other, _)| other == keyspace)
     }
@@ -81,7 +82,7 @@ pub(super) async fn run(atomic: Arc<AtomicNamespaces>) {
 
         let mut has_more = false;
         for watched in &mut namespaces {
-            if postponed.includes(&watched.place.keyspace, Instant::now(), || is_store_down(&watched.place)) {
+            if postponed.poll(&watched.place.keyspace, Instant::now(), || is_store_down(&watched.place)) {
                 continue;
             }
             if !watched.is_flushed {
@@ -220,12 +221,12 @@ mod tests {
         let now = Instant::now();
         let mut postponed = Postponed::default();
         postponed.add(&failed, now);
-        assert!(!postponed.includes(&other, now, || false));
-        assert!(postponed.includes(&failed, now + POSTPONEMENT_MAX / 2, || true));
-        assert!(!postponed.includes(&failed, now + POSTPONEMENT_MAX, || true));
+        assert!(!postponed.poll(&other, now, || false));
+        assert!(postponed.poll(&failed, now + POSTPONEMENT_MAX / 2, || true));
+        assert!(!postponed.poll(&failed, now + POSTPONEMENT_MAX, || true));
 
         postponed.add(&failed, now);
-        assert!(!postponed.includes(&failed, now, || false));
-        assert!(!postponed.includes(&failed, now, || true));
+        assert!(!postponed.poll(&failed, now, || false));
+        assert!(!postponed.poll(&failed, now, || true));
     }
 }
