@@ -14,7 +14,7 @@ use crate::model::version::{Ballot, RequestId, Siblings};
 use crate::placement::layout::Stage;
 use crate::placement::quorum::Quorum;
 use crate::replication::coordinate::call::{LocalCall, PeerCall, Response};
-use crate::replication::coordinate::consensus::round::{Failure, Round};
+use crate::replication::coordinate::consensus::round::{Failure, Preparation, Round};
 use crate::replication::coordinate::consensus::transfer;
 use crate::replication::coordinate::machine::{Event, Step};
 use crate::replication::quorum::{Tally, Verdict};
@@ -182,6 +182,10 @@ impl Promises {
         self.base.merge(state);
         self.promises.push((node, state.ballot(), promise));
         self.tally.agree(node);
+    }
+
+    pub(super) fn preparation(&self) -> Preparation<'_> {
+        Preparation::Done { failures: self.tally.failures() }
     }
 
     fn majority_has(&self, round: &Round, holds: impl Fn(Ballot, &Promise) -> bool) -> bool {

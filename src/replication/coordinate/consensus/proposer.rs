@@ -30,7 +30,7 @@ use crate::replication::coordinate::consensus::completion::{Completion, Decision
 use crate::replication::coordinate::consensus::evaluate::{Environment, Evaluation, Outcome, evaluate};
 use crate::replication::coordinate::consensus::owners::{Fitness, fitness, preferred_owner, prefers_another};
 use crate::replication::coordinate::consensus::promises::Promises;
-use crate::replication::coordinate::consensus::round::{Failure, Proposed, Round};
+use crate::replication::coordinate::consensus::round::{Failure, Preparation, Proposed, Round};
 use crate::replication::coordinate::is_hopeless;
 use crate::replication::coordinate::key_queue::{Key, Pending};
 use crate::replication::coordinate::machine::{Deferred, Event, StateMachine, Status, Step};
@@ -377,6 +377,16 @@ impl Proposer {
     /// empty afterwards.
     fn on_failure(&mut self, round: &Round, failure: Failure, step: &mut Step<'_>) -> Duration {
         let is_preferred = !prefers_another(step.shared, round.owners().read);
+        tracing::debug!(
+            request = %round.scope.trace,
+            node = %step.shared.id,
+            bucket = %round.key.bucket,
+            is_preferred,
+            in_doubt = self.batch.in_doubt,
+            took = ?step.since(round.scope.arrived),
+            ?failure,
+            "consensus round failed"
+        );
         let is_hidden = matches!(failure, Failure::Conflict) && self.suspects_hidden_proposer(round, step.shared);
         let (rtt, remaining) =
             (round.longest_rtt(step).max(BACKOFF_MIN), round.deadline().saturating_duration_since(step.now));
@@ -579,8 +589,8 @@ impl Proposer {
         shared.meters.consensus_fast_rounds.increment();
         (self.ballot, self.ticket) = (ballot, Some(local.ticket));
         let age_ms = millis(self.batch.age(step.now));
-        let unprepared = Unprepared { age_ms, displaced: local.state.displaced_by(&state) };
-        let proposed = round.propose(state, base, Some(unprepared), self.batch.attempt_info(id, &outcomes), step);
+        let preparation = Preparation::Skipped(Unprepared { age_ms, displaced: local.state.displaced_by(&state) });
+        let proposed = round.propose(state, base, preparation, self.batch.attempt_info(id, &outcomes), step);
         self.on_votes(round, proposed, Purpose::Change(Undecided { id, ballot, sent: step.now, outcomes }), false, step)
     }
 
@@ -685,7 +695,7 @@ impl Proposer {
         let purpose = match new {
             Some(new) if is_chosen => {
                 let (state, forwarded) = (apply(base, ballot, new, step)?, self.batch.attempt_info(id, &outcomes));
-                let proposed = round.propose(state, base.ballot(), None, forwarded, step);
+                let proposed = round.propose(state, base.ballot(), promises.preparation(), forwarded, step);
                 let purpose = Purpose::Change(Undecided { id, ballot, sent: step.now, outcomes });
                 return self.on_votes(round, proposed, purpose, false, step);
             }
@@ -699,7 +709,7 @@ impl Proposer {
         // Propose the base again, unchanged. This ensures that the base is chosen, prevents the earlier proposals for
         // these operations from being chosen later, and clears the owners' promises.
         coverage::reached_if(!is_chosen, Branch::UnchosenValueAdopted);
-        let proposed = round.propose_again(base, ballot, step);
+        let proposed = round.propose_again(base, ballot, promises.preparation(), step);
         self.on_votes(round, proposed, purpose, false, step)
     }
 
@@ -785,8 +795,8 @@ impl Proposer {
             (Base::Lost(ballot, _), Evaluation { outcomes, new: Some(new), id })
                 if matches!(outcomes[0], Outcome::Written(_)) =>
             {
-                let proposed =
-                    round.propose(apply(&Siblings::new(), ballot, new, step)?, Ballot::NONE, None, None, step);
+                let state = apply(&Siblings::new(), ballot, new, step)?;
+                let proposed = round.propose(state, Ballot::NONE, Preparation::Done { failures: &[] }, None, step);
                 self.on_votes(
                     round,
                     proposed,

@@ -26,7 +26,7 @@ use crate::replication::coordinate::relay::SiteDelivery;
 use crate::replication::coordinate::scope::{OwnedScope, StageTimings};
 use crate::replication::coordinate::{failures_at_deadline, has_quorums, joint_quorums, policy, quorum_error, relay};
 use crate::replication::limits;
-use crate::replication::quorum::{Tally, Verdict};
+use crate::replication::quorum::{ReplicaFailure, Tally, Verdict};
 use crate::replication::replica::fetch::FetchOptions;
 use crate::replication::replica::in_flight::WorkGuard;
 use crate::replication::replica::locator::{Owners, key_ref};
@@ -75,6 +75,15 @@ pub(super) struct Round {
     absent: Vec<(NodeId, &'static str)>,
     /// Makes an ownership change wait for this round.
     pub(super) layout_guard: WorkGuard,
+}
+
+/// The course of phase 1 before a proposal.
+pub(super) enum Preparation<'a> {
+    Skipped(Unprepared),
+    Done {
+        /// The owners that could not give a promise.
+        failures: &'a [ReplicaFailure],
+    },
 }
 
 /// A proposal that was sent to the owners.
@@ -303,16 +312,21 @@ impl Round {
         tally
     }
 
-    /// Starts phase 2 by sending a proposal to the other owners. `unprepared` is set if phase 1 was skipped.
+    /// Starts phase 2 by sending a proposal to the other owners.
     pub(super) fn propose(
         &self,
         state: Siblings,
         base: Ballot,
-        unprepared: Option<Unprepared>,
+        preparation: Preparation<'_>,
         forwarded: Option<Box<AttemptInfo>>,
         step: &mut Step<'_>,
     ) -> Box<Proposed> {
-        let (shared, is_prepared) = (step.shared, unprepared.is_none());
+        let shared = step.shared;
+        let (unprepared, failures) = match preparation {
+            Preparation::Skipped(unprepared) => (Some(unprepared), &[][..]),
+            Preparation::Done { failures } => (None, failures),
+        };
+        let is_prepared = unprepared.is_none();
         let record = record::encode(shared.locator.hash(), &self.key.key, &state);
         let accept = Accept { key: key_ref(&self.key), record: Blob(record.clone()), base, unprepared, forwarded };
         let (ballot, origin) = (state.ballot(), state.proposal().map(|proposal| proposal.origin()));
@@ -325,7 +339,10 @@ impl Round {
             self.ask(&mut votes, node, PeerCall::Accept(accept.clone()), step);
         }
         for (site, targets) in relay::by_site(&self.view, self.owners().iter().filter(needs_relay)) {
-            let reachable: Vec<NodeId> = self.voters().filter(|voter| targets.contains(voter)).collect();
+            let mut reachable: Vec<NodeId> = self.voters().filter(|voter| targets.contains(voter)).collect();
+            // An owner that has failed in phase 1 would probably fail as the relay too, which costs a round trip between
+            // the sites. Its health may not be known yet, for example just after its restart.
+            reachable.sort_by_key(|owner| failures.iter().any(|failure| failure.node == *owner));
             if !reachable.is_empty() {
                 reachable.iter().for_each(|node| votes.ask(*node));
                 let item = RelayItem { payload: Payload::Proposal(accept.clone()), targets };
@@ -352,13 +369,20 @@ impl Round {
     }
 
     /// Starts phase 2 for the unchanged result of phase 1. Most owners have its values, so large ones are left out.
-    pub(super) fn propose_again(&self, base: &Siblings, ballot: Ballot, step: &mut Step<'_>) -> Box<Proposed> {
+    pub(super) fn propose_again(
+        &self,
+        base: &Siblings,
+        ballot: Ballot,
+        preparation: Preparation<'_>,
+        step: &mut Step<'_>,
+    ) -> Box<Proposed> {
+        debug_assert!(matches!(preparation, Preparation::Done { .. }), "only phase 1 has a result");
         let shared = step.shared;
         let state = base.propose_again(ballot);
         if state.value_bytes() <= Knob::BulkThreshold.size(limits::RESENT_BYTES_MAX)
             || !shared.all_members_speak(&self.view, OMITTED_VALUES_PROTOCOL)
         {
-            return self.propose(state, base.ballot(), None, None, step);
+            return self.propose(state, base.ballot(), preparation, None, step);
         }
 
         coverage::reached(Branch::ProposalWithoutValues);
