@@ -213,7 +213,7 @@ impl Connection {
             let start = buffer.len();
             match frame::put_request(buffer, RequestHead { id, deadline_ms: remaining_ms(deadline) }, encode) {
                 Placement::Lane if bulk::is_large_for_path(&shared.peer, buffer.len() - start) => {
-                    Placement::Bulk(buffer.split_off(start).freeze())
+                    Placement::Bulk(frame::take_from(buffer, start))
                 }
                 placement => placement,
             }

@@ -134,7 +134,7 @@ fn put(buffer: &mut BytesMut, write: impl FnOnce(&mut BytesMut)) -> Placement {
 
     let length = buffer.len() - start - LENGTH;
     if length > limits::FRAME_MAX + HEAD_MAX {
-        buffer.truncate(start);
+        drop(take_from(buffer, start));
         return Placement::TooLarge(length);
     }
 
@@ -142,8 +142,19 @@ fn put(buffer: &mut BytesMut, write: impl FnOnce(&mut BytesMut)) -> Placement {
     if length <= Knob::BulkThreshold.size(limits::LANE_FRAME_MAX) + HEAD_MAX {
         Placement::Lane
     } else {
-        Placement::Bulk(buffer.split_off(start).freeze())
+        Placement::Bulk(take_from(buffer, start))
     }
+}
+
+/// Removes the frame at `start` together with the buffer's allocation, and copies the earlier frames to a new one.
+///
+/// Splitting the buffer would leave the lane with a reference to that allocation, so every lane would keep the memory of
+/// its largest frame.
+pub(crate) fn take_from(buffer: &mut BytesMut, start: usize) -> Bytes {
+    let earlier = BytesMut::from(&buffer[..start]);
+    let mut frame = std::mem::replace(buffer, earlier);
+    frame.advance(start);
+    frame.freeze()
 }
 
 fn length_bytes(length: usize) -> [u8; LENGTH] {
@@ -333,6 +344,22 @@ mod tests {
         assert_eq!(request(&mut buffer, 3, &large[1..]), Placement::Lane);
         let too_large = vec![9; limits::FRAME_MAX + 1];
         assert!(matches!(request(&mut buffer, 4, &too_large), Placement::TooLarge(_)));
+    }
+
+    #[test]
+    fn lane_does_not_keep_the_memory_of_large_frames() {
+        for earlier in [0, 1] {
+            let mut buffer = BytesMut::new();
+            for id in 0..earlier {
+                request(&mut buffer, id, b"small");
+            }
+            let large = vec![9; 16 * limits::LANE_FRAME_MAX];
+            let Placement::Bulk(frame) = request(&mut buffer, 2, &large) else { panic!("expected a bulk frame") };
+            assert!(frame.is_unique(), "the lane shares the frame's allocation");
+
+            request(&mut buffer, 3, &vec![9; 2 * limits::FRAME_MAX]);
+            assert!(buffer.capacity() < limits::LANE_FRAME_MAX);
+        }
     }
 
     #[test]
