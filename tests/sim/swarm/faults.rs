@@ -444,7 +444,8 @@ impl Injector {
             self.loss.get_or_insert(DataLoss { node, fault });
         }
         if may_catch_up || is_out_of_date {
-            self.timeline.begin(fault, node, Scope::Recovery, now);
+            let index = self.timeline.begin(fault, node, Scope::Recovery, now);
+            self.timeline.impairments[index].is_out_of_date = is_out_of_date;
         }
     }
 

@@ -48,6 +48,8 @@ pub(super) struct Impairment {
     pub(super) start: Duration,
     /// `Duration::MAX` while the impairment lasts.
     pub(super) end: Duration,
+    /// Whether the node recovers from a long absence, and has to discard its records first.
+    pub(super) is_out_of_date: bool,
 }
 
 impl Impairment {
@@ -110,7 +112,7 @@ pub(super) struct Timeline {
 impl Timeline {
     /// Records that an impairment begins, and returns its index.
     pub(super) fn begin(&mut self, fault: Fault, node: usize, scope: Scope, now: Duration) -> usize {
-        self.impairments.push(Impairment { fault, node, scope, start: now, end: Duration::MAX });
+        self.impairments.push(Impairment { fault, node, scope, start: now, end: Duration::MAX, is_out_of_date: false });
         self.impairments.len() - 1
     }
 
