@@ -596,3 +596,29 @@ fn owner_that_rejects_writes_is_not_the_relay() {
         }
     });
 }
+
+/// The proposer learns only a second later that the owner's store is down. Until then, phase 1 is its only evidence.
+#[test]
+fn owner_that_fails_to_promise_is_not_the_relay() {
+    simulate(1, 0.0, |simulation| async move {
+        let setup =
+            Setup { nodes: 6, site_size: Some(3), durability: Some(Durability::EveryBatch), ..Setup::default() };
+        let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        let sites = Sites { cluster, site_size: 3, count: 2 };
+        sites.set_wan(|link| link.latency = WAN_ROUND_TRIP / 2);
+        sleep(Duration::from_secs(10)).await;
+        let increment = async |index: usize| {
+            let start = Instant::now();
+            let reply = sites.cluster.listeners.connection(1).call(&format!("INCR k{index}")).await;
+            (reply, start.elapsed())
+        };
+        join_all((0..12).map(increment)).await;
+        sleep(Duration::from_secs(10)).await;
+
+        sites.cluster.host(4).disk.set_faults(DiskFaults { failing_reads: 1.0, ..DiskFaults::default() });
+        for (reply, elapsed) in join_all((0..12).map(increment)).await {
+            assert_eq!(reply, Reply::Integer(2));
+            assert!(elapsed < WAN_ROUND_TRIP * 5 / 2, "a command took {elapsed:?}");
+        }
+    });
+}
