@@ -615,7 +615,8 @@ fn owner_that_fails_to_promise_is_not_the_relay() {
         join_all((0..12).map(increment)).await;
         sleep(Duration::from_secs(10)).await;
 
-        sites.cluster.host(4).disk.set_faults(DiskFaults { failing_reads: 1.0, ..DiskFaults::default() });
+        let faults = DiskFaults { failing_reads: 1.0, failing_writes: 1.0, ..DiskFaults::default() };
+        sites.cluster.host(4).disk.set_faults(faults);
         for (reply, elapsed) in join_all((0..12).map(increment)).await {
             assert_eq!(reply, Reply::Integer(2));
             assert!(elapsed < WAN_ROUND_TRIP * 5 / 2, "a command took {elapsed:?}");
