@@ -153,7 +153,7 @@ fn lock(dir: &Path) -> anyhow::Result<Lock> {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("interrupted; repeat the command to resume the backup or start it again")]
+#[error("interrupted; repeat the command, which resumes the backup unless it stopped within an atomic namespace")]
 struct Interrupted;
 
 /// Checks whether a backup has failed because its namespace no longer exists.

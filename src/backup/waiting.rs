@@ -68,7 +68,8 @@ async fn warn_periodically(client: &Client) -> Infallible {
         let waited = quantity::span(started.elapsed());
         if nodes.is_empty() {
             tracing::warn!(
-                "still waiting for the cluster after {waited}; all nodes respond, but may be busy or catching up"
+                "still waiting for the cluster after {waited}; all nodes respond, but may be busy, catching up, or \
+                 freeing the space of a FLUSHDB"
             );
         } else {
             tracing::warn!("still waiting for a quorum after {waited}; no response from {}", join(&nodes));

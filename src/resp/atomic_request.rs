@@ -36,7 +36,8 @@ pub(super) fn check_type(scope: &CommandScope, key: &Bytes, value: &Value) -> Re
     Ok(())
 }
 
-/// Runs `KEYS`, `DBSIZE` or `FLUSHDB`. Returns `None` if the namespace is not atomic, or is too large for one transaction.
+/// Runs `KEYS`, `DBSIZE`, `RANDOMKEY` or `FLUSHDB`. Returns `None` if the namespace is not atomic, or is too large for one
+/// transaction.
 pub(super) async fn run_on_all_keys(
     scope: &CommandScope,
     namespace: &Namespace,

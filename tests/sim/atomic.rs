@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::anti_entropy::corrupt;
 use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
+use crate::redis_namespaces::requests;
 use crate::replicas::{converged, records};
 use crate::resp_client::{Connection, Reply};
 use crate::world::{Simulation, simulate};
@@ -227,6 +228,9 @@ fn flushdb_of_many_keys_is_one_change() {
                 cluster.restart_node(victim).await;
             } else {
                 assert_eq!(run(watcher, "MULTI; GET k1; EXEC").await, "nil");
+                let scans = requests(&cluster, "scan", "ok").await;
+                assert_eq!(run(client, "RANDOMKEY").await, r#""k0""#);
+                assert_eq!(requests(&cluster, "scan", "ok").await, scans, "RANDOMKEY has scanned the deleted keys");
             }
 
             let node = victim.map_or(1, |victim| victim % 3 + 1);

@@ -53,7 +53,7 @@ fn default_user(grants: &str) -> Users {
 }
 
 /// Returns the number of requests of this kind that node 1 has completed with this outcome.
-async fn requests(cluster: &Cluster, kind: &str, outcome: &str) -> f64 {
+pub(crate) async fn requests(cluster: &Cluster, kind: &str, outcome: &str) -> f64 {
     let families = cluster.node(1).observer().metrics().await;
     let family = families.iter().find(|family| family.name == "dynamomini_requests_total").unwrap();
     let labels = [("kind", kind.to_owned()), ("outcome", outcome.to_owned())];

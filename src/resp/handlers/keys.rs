@@ -106,7 +106,7 @@ async fn key_filter(scope: &CommandScope) -> impl Fn(&Bytes) -> bool + use<> {
     move |key| slots.as_ref().is_none_or(|slots| slots.contains(&topology::slot(key)))
 }
 
-/// Runs `KEYS` or `DBSIZE` as one transaction, if the namespace is atomic and this node lists all slots.
+/// Runs `KEYS`, `DBSIZE` or `RANDOMKEY` as one transaction, if the namespace is atomic and this node lists all slots.
 async fn list_atomically(scope: &CommandScope, prefix: &[u8], args: &[Bytes]) -> Option<CommandResult> {
     if scope.server.settings.mode == topology::Mode::Cluster {
         return None;
@@ -206,7 +206,11 @@ fn share(total: usize, slots: &Range<u16>) -> usize {
 }
 
 /// Picks a random key from a random bucket, or from the following buckets if that bucket has few keys.
-pub(in crate::resp) async fn randomkey(scope: CommandScope, _: Args) -> CommandResult {
+pub(in crate::resp) async fn randomkey(scope: CommandScope, args: Args) -> CommandResult {
+    // After a `FLUSHDB`, only the sequencer can find the new keys without reading past all of the deleted ones.
+    if let Some(result) = list_atomically(&scope, &[], &args).await {
+        return result;
+    }
     let mut rng = scope.server.env.rng("randomkey");
     let start = rng.random_range(0..scope.server.local.buckets());
 
