@@ -606,6 +606,9 @@ fn owner_that_fails_to_promise_is_not_the_relay() {
         let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
         let sites = Sites { cluster, site_size: 3, count: 2 };
         sites.set_wan(|link| link.latency = WAN_ROUND_TRIP / 2);
+        // The owner's error must arrive before the promise that completes the majority.
+        let latency = WAN_ROUND_TRIP / 2 - Duration::from_millis(2);
+        sites.cluster.network.set_both(address(1).ip(), address(4).ip(), |link| link.latency = latency);
         sleep(Duration::from_secs(10)).await;
         let increment = async |index: usize| {
             let start = Instant::now();
