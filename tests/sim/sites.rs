@@ -626,3 +626,29 @@ fn owner_that_fails_to_promise_is_not_the_relay() {
         }
     });
 }
+
+/// A node in each site increments a key at the same time. One of them loses phase 1, and retries if it is the preferred owner.
+#[test]
+fn retried_proposal_needs_no_relay() {
+    simulate(1, 0.0, |simulation| async move {
+        let sites = Sites::pair(simulation).await;
+        let mut near = sites.cluster.listeners.connection(1);
+        let mut far = sites.cluster.listeners.connection(5);
+        let count = async |name: &str| sites.cluster.metric_sum(1, &format!("dynamomini_{name}_total")).await;
+        let mut retries = 0;
+        for index in 0..KEYS {
+            let rounds = count("consensus_full_rounds").await;
+            let conflicts = count("consensus_conflicts").await;
+            let relayed = count("relayed").await;
+
+            let command = format!("INCR k{index}");
+            let replies: [Reply; 2] = tokio::join!(near.call(&command), far.call(&command)).into();
+            assert!(replies.contains(&Reply::Integer(1)) && replies.contains(&Reply::Integer(2)), "{replies:?}");
+            if count("consensus_conflicts").await > conflicts && count("consensus_full_rounds").await > rounds + 1.0 {
+                retries += 1;
+                assert_eq!(count("relayed").await, relayed, "k{index}");
+            }
+        }
+        assert!(retries > 0, "no round was retried");
+    });
+}

@@ -258,7 +258,8 @@ impl Proposer {
             return None;
         }
 
-        let started = Round::start(&self.batch.key, &self.batch.operations, step).and_then(|round| {
+        let is_retry = self.failures > 0;
+        let started = Round::start(&self.batch.key, &self.batch.operations, is_retry, step).and_then(|round| {
             let progress = match self.check_proposer(&round, step)? {
                 Some(progress) => Ok(progress),
                 None => round.check_reachable(step).map_err(Failure::Error).and_then(|()| match self.is_fast {

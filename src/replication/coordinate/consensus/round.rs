@@ -69,6 +69,8 @@ pub(super) struct Round {
     pub(super) needed: [Quorum; 2],
     /// Whether fallback nodes may store the result for owners that are down.
     pub(super) sloppy: bool,
+    /// Whether an earlier full round of the batch has failed.
+    is_retry: bool,
     verb: Verb,
     pub(super) scope: OwnedScope,
     /// The owners that could not vote when the round started, with the reasons.
@@ -127,7 +129,12 @@ impl Omission {
 
 impl Round {
     /// Starts a round for a batch, which must not be empty.
-    pub(super) fn start(key: &Key, batch: &[Pending], step: &Step<'_>) -> Result<Box<Self>, ServeError> {
+    pub(super) fn start(
+        key: &Key,
+        batch: &[Pending],
+        is_retry: bool,
+        step: &Step<'_>,
+    ) -> Result<Box<Self>, ServeError> {
         // Read the view only after registering this round. An ownership change waits for all work that uses an earlier
         // layout, and this order ensures that it cannot miss the round.
         let (shared, first) = (step.shared, &batch[0]);
@@ -162,6 +169,7 @@ impl Round {
             key: key.location.storage_key.clone(),
             needed: [majority[0].and(requested[0]), majority[1].and(requested[1])],
             sloppy: batch.iter().all(|pending| pending.submission.sloppy),
+            is_retry,
             verb: if is_read { Verb::Read } else { Verb::Write },
             view,
             tree,
@@ -334,7 +342,11 @@ impl Round {
 
         // A proposal without phase 1 is never relayed. It has at most two receivers, and each of them must check that
         // this node's record was current when it sent the proposal.
-        let needs_relay = |node: &NodeId| is_prepared && self.view.is_remote(*node);
+        //
+        // Neither is a small proposal of a retry. A slow relay delays the votes of its whole site, and other proposers
+        // can abort the round for as long as those are missing.
+        let is_direct = !is_prepared || self.is_retry && record.len() <= limits::DIRECT_RETRY_BYTES_MAX;
+        let needs_relay = |node: &NodeId| !is_direct && self.view.is_remote(*node);
         for node in self.voters().filter(|node| *node != shared.id && !needs_relay(node)) {
             self.ask(&mut votes, node, PeerCall::Accept(accept.clone()), step);
         }
