@@ -50,12 +50,32 @@ impl Streak {
         self.attempts >= PERSISTENT_ATTEMPTS && self.last - self.first >= PERSISTENT_AFTER
     }
 
+    fn mean_interval(&self) -> Option<Duration> {
+        (self.last - self.first).checked_div(self.attempts - 1)
+    }
+
     /// Checks whether the job has stopped attempting the step, for example because the peer was removed.
     fn is_abandoned(&self, now: Instant) -> bool {
-        let mean_interval = (self.last - self.first).checked_div(self.attempts - 1);
-        let timeout = mean_interval.map_or(RETRY_INTERVAL_MAX, |interval| PERSISTENT_AFTER.max(3 * interval));
-        now - self.last > timeout
+        now - self.last > self.mean_interval().map_or(RETRY_INTERVAL_MAX, longest_gap)
     }
+
+    fn extend(&mut self, error: String, now: Instant) {
+        // A single failure does not show how often the job retries. If the retries turn out to be quick, the job had
+        // abandoned the step before the previous failure.
+        let was_abandoned = self.mean_interval().is_some_and(|earlier| earlier > longest_gap(now - self.last));
+        if was_abandoned && !self.is_persistent() {
+            self.first = self.last;
+            self.attempts = 1;
+        }
+        self.last = now;
+        self.attempts = self.attempts.saturating_add(1);
+        self.error = error;
+    }
+}
+
+/// Returns the longest time between two failures of one streak, for a step that is retried at this interval.
+fn longest_gap(interval: Duration) -> Duration {
+    PERSISTENT_AFTER.max(3 * interval)
 }
 
 impl Failures {
@@ -78,7 +98,7 @@ impl Failures {
         self.streaks.retain(|_, streak| !streak.is_abandoned(now));
         let key = (step, subject);
         if let Some(streak) = self.streaks.get_mut(&key) {
-            *streak = Streak { first: streak.first, last: now, attempts: streak.attempts.saturating_add(1), error };
+            streak.extend(error, now);
         } else if self.streaks.len() < STREAKS_MAX {
             self.streaks.insert(key, Streak { first: now, last: now, attempts: 1, error });
         }
@@ -162,6 +182,26 @@ mod tests {
         assert_eq!(failures.persistent(later), None);
         fail(&mut failures, "", later, 1, 0);
         assert_eq!(failures.persistent(later), None, "a new failure must not continue the old streak");
+    }
+
+    #[test]
+    fn old_failure_does_not_prolong_a_burst() {
+        let mut failures = Failures::default();
+        let later = fail(&mut failures, "", Instant::now(), 1, 0) + 20 * PERSISTENT_AFTER;
+        let now = fail(&mut failures, "", later, 7, 1);
+        assert_eq!(failures.persistent(now), None);
+
+        let now = fail(&mut failures, "", now + Duration::from_secs(4), 51, 1);
+        let failure = failures.persistent(now).unwrap();
+        assert_eq!((failure.attempts, failure.duration), (58, PERSISTENT_AFTER));
+    }
+
+    #[test]
+    fn early_retry_does_not_end_a_persistent_failure() {
+        let mut failures = Failures::default();
+        let last = fail(&mut failures, "", Instant::now(), 5, 600);
+        let now = fail(&mut failures, "", last + Duration::from_secs(1), 1, 0);
+        assert_eq!(failures.persistent(now).map(|failure| failure.attempts), Some(6));
     }
 
     #[test]
