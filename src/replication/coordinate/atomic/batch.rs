@@ -72,8 +72,8 @@ enum Attempt {
         /// See [`Baseline::changed_bytes`].
         changed_bytes: usize,
     },
-    /// The node has no memory for an output of this size, so the transaction was undone.
-    LacksMemory(usize),
+    /// An output of this size exceeds the [`OutputLimits`], so the transaction was undone.
+    OutputTooLarge(usize),
     /// The blocking command must wait.
     Blocks,
     Paused(Pause),
@@ -83,6 +83,15 @@ impl Attempt {
     fn failed(error: ServeError) -> Self {
         Self::Ran { outcome: Err(error), is_change: false, changed_bytes: 0 }
     }
+}
+
+/// The limits on the output of a transaction. The default is no limit.
+#[derive(Default)]
+struct OutputLimits {
+    /// The size above which the output would delay the other clients of the bundle.
+    bytes_max: Option<usize>,
+    /// Whether a large output must fit into the node's free memory.
+    needs_permit: bool,
 }
 
 /// The state of the draft before a transaction.
@@ -310,10 +319,11 @@ impl Batch {
             let text = "timed out waiting for earlier transactions in the atomic namespace".to_owned();
             Attempt::failed(ServeError::Overloaded(text))
         } else {
-            let Bundle { session, sequence, .. } = running.request.bundle;
+            let Bundle { session, sequence, output_max, .. } = running.request.bundle;
             environment.draft.lock().batch.notifications.source = Source { session, sequence, index };
             let seed = self.seed(&running.request.bundle, index);
-            self.attempt(environment, &transactions[index].0, seed, false, None, running.request.permit.is_none())
+            let output_limits = OutputLimits { bytes_max: output_max, needs_permit: running.request.permit.is_none() };
+            self.attempt(environment, &transactions[index].0, seed, false, None, &output_limits)
         };
         if let Some(bytes) = self.size_to_withhold(&running, &attempt, &environment.draft) {
             running.outcomes.push(Ok(Output::Withheld(bytes)));
@@ -340,7 +350,8 @@ impl Batch {
                     return None;
                 }
             }
-            Attempt::LacksMemory(bytes) => {
+            Attempt::OutputTooLarge(bytes) => {
+                debug_assert_eq!(running.request.bundle.output_max, None, "only memory can have been the limit");
                 if index == 0 {
                     running.request.return_for_memory(bytes);
                 } else {
@@ -363,14 +374,9 @@ impl Batch {
     /// Returns the size of a transaction that has had no effect, if it would delay the other clients of its bundle. Its
     /// sender then sends it again as a large transaction, which is never withheld.
     fn size_to_withhold(&self, running: &Running, attempt: &Attempt, draft: &Draft) -> Option<usize> {
-        let bundle = &running.request.bundle;
-        let output_max = bundle.output_max?;
+        running.request.bundle.output_max?;
         match attempt {
-            Attempt::Ran { outcome: Ok(output), is_change: false, .. } => {
-                let is_read = !bundle.transactions[running.outcomes.len()].0.may_write();
-                (is_read && output.size() > output_max).then_some(output.size())
-            }
-            Attempt::LacksMemory(bytes) => Some(*bytes),
+            Attempt::OutputTooLarge(bytes) => Some(*bytes),
             Attempt::Paused(Pause::Load { .. }) => {
                 let batch = &draft.lock().batch;
                 let bytes = batch.needs.largest_record(&*self.stored_bytes);
@@ -497,9 +503,9 @@ impl Batch {
 
         // An element that is handed to a node that has stopped would be lost.
         let unverified = (has_blocked && !self.responsive.contains_key(&sender)).then_some(sender);
-        match self.attempt(environment, &transaction, seed, has_blocked, unverified, false) {
+        match self.attempt(environment, &transaction, seed, has_blocked, unverified, &OutputLimits::default()) {
             Attempt::Paused(pause) => return Some(pause),
-            Attempt::LacksMemory(_) => return Some(Pause::Done),
+            Attempt::OutputTooLarge(_) => return Some(Pause::Done),
             Attempt::Blocks => {
                 self.waiters.mark_tried(ticket, &mut draft.lock(), now);
                 if !has_blocked {
@@ -524,7 +530,7 @@ impl Batch {
     }
 
     /// Runs a transaction, and undoes it unless it has completed. If `unverified` is given, the transaction must not
-    /// complete before that node has been probed. With `needs_permit`, a large output must fit into the node's memory.
+    /// complete before that node has been probed.
     fn attempt(
         &mut self,
         environment: &Environment,
@@ -532,7 +538,7 @@ impl Batch {
         seed: u64,
         has_blocked: bool,
         unverified: Option<NodeId>,
-        needs_permit: bool,
+        output_limits: &OutputLimits,
     ) -> Attempt {
         let draft = environment.draft.lock();
         debug_assert_eq!(draft.batch.failure, None, "a failure ends with its transaction");
@@ -545,7 +551,7 @@ impl Batch {
         let draft = &mut *environment.draft.lock();
         let state = std::mem::take(&mut draft.batch.transaction);
         let validated = self.validate(draft, &baseline, outcome, unverified);
-        match validated.and_then(|outcome| self.admit_output(outcome, needs_permit)) {
+        match validated.and_then(|outcome| self.admit_output(outcome, output_limits)) {
             Ok(outcome) => {
                 let is_change = baseline.differs_from(draft);
                 let changed_bytes = baseline.changed_bytes(draft);
@@ -573,18 +579,22 @@ impl Batch {
                 match undone {
                     Attempt::Ran { .. } => self.work.completed += 1,
                     Attempt::Paused(_) => draft.batch.transaction = state.for_next_run(started.elapsed()),
-                    Attempt::Blocks | Attempt::LacksMemory(_) => {}
+                    Attempt::Blocks | Attempt::OutputTooLarge(_) => {}
                 }
                 undone
             }
         }
     }
 
-    /// Charges a large output to the node's memory until it has been delivered.
-    fn admit_output(&self, mut outcome: Outcome, needs_permit: bool) -> Result<Outcome, Attempt> {
+    /// Checks the size of an output, and charges a large one to the node's memory until it has been delivered.
+    fn admit_output(&self, mut outcome: Outcome, output_limits: &OutputLimits) -> Result<Outcome, Attempt> {
+        let OutputLimits { bytes_max, needs_permit } = *output_limits;
         let bytes = outcome.as_ref().map_or(0, Output::size);
+        if bytes_max.is_some_and(|bytes_max| bytes > bytes_max) {
+            return Err(Attempt::OutputTooLarge(bytes));
+        }
         if needs_permit && bytes > limits::LANE_FRAME_MAX && self.reply_memory.try_reserve(bytes).is_none() {
-            return Err(Attempt::LacksMemory(bytes));
+            return Err(Attempt::OutputTooLarge(bytes));
         }
         charge_outcome(&self.reply_memory, &mut outcome);
         Ok(outcome)

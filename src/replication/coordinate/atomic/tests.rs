@@ -260,6 +260,14 @@ async fn shared_bundle_ends_with_the_sizes_of_its_bulk_transactions() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn write_with_a_large_output_is_undone_in_a_shared_bundle() {
+    let mut fixture = Fixture::new();
+    let shared = Bundle { output_max: Some(0), ..bundle(1, &["+a", "+b"]) };
+    assert_eq!(fixture.send(shared), Ok(BundleReply::Done(vec![Ok(Output::Withheld(1))])));
+    assert_eq!(fixture.send(bundle(2, &["?a", "?b"])), counts(&[0, 0]));
+}
+
+#[tokio::test(start_paused = true)]
 async fn large_command_is_expensive() {
     let mut fixture = Fixture::new();
     drop(fixture.push(bundle(1, &["+a"])));
