@@ -5,7 +5,7 @@
 
 use crate::doctor::Levels;
 use crate::membership::members::peer::Access;
-use crate::model::types::{Namespace, NodeId};
+use crate::model::types::{Namespace, NodeId, PartitionId};
 use crate::net::ChainLink;
 use crate::node::core::Core;
 use crate::placement::view::ClusterView;
@@ -95,30 +95,35 @@ pub(crate) fn isolation(base: &NodeHandles, view: &ClusterView) -> Vec<String> {
     if has_site && problems.len() < view.namespaces().count() { Vec::new() } else { problems }
 }
 
-/// Describes the problem if some of this node's partitions cannot reach the quorums of a namespace.
+/// Describes the problem if some of this node's partitions cannot reach the quorums of a namespace. An atomic namespace has
+/// one set of owners, which the other nodes must reach too.
 fn quorum_problem(base: &NodeHandles, view: &ClusterView, namespace: &Namespace) -> Option<String> {
     let disconnected: Vec<NodeId> = view.others().filter(|id| !base.peer(*id).is_connected()).collect();
     disconnected.first()?;
     let levels = Levels::of(view, namespace, view.local_site())?;
-    let (mut owned, mut unmet) = (0, 0);
-    for partition in levels.ring.owned(base.id) {
-        owned += 1;
-        unmet += usize::from(!levels.are_met(partition, |node| !disconnected.contains(node)));
-    }
+    let is_unmet = |partition: &PartitionId| !levels.are_met(*partition, |node| !disconnected.contains(node));
+    let owned = levels.ring.owned(base.id).count();
+    let unmet = levels.ring.owned(base.id).filter(is_unmet).count();
+    let subject = if unmet > 0 {
+        format!("{unmet} of this node's {owned} partitions")
+    } else if owned == 0 && view.is_atomic(namespace) && view.partitions().iter().any(|partition| is_unmet(&partition))
+    {
+        "the reachable owners".to_owned()
+    } else {
+        return None;
+    };
 
-    (unmet > 0).then(|| {
-        // Report only the first error. The same cause, such as a different CA, usually applies to all disconnected peers.
-        let cause = disconnected
-            .iter()
-            .find_map(|id| Some(format!(" ({}: {})", view.name_of(*id), base.peers.disconnection(*id)?.error)));
-        let names: Vec<String> = disconnected.iter().map(|id| view.name_of(*id).to_string()).collect();
-        format!(
-            "namespace {namespace}: {unmet} of this node's {owned} partitions lack a quorum of {}: not connected to {}{}",
-            levels.quorum.size(),
-            names.join(", "),
-            cause.unwrap_or_default(),
-        )
-    })
+    // Report only the first error. The same cause, such as a different CA, usually applies to all disconnected peers.
+    let cause = disconnected
+        .iter()
+        .find_map(|id| Some(format!(" ({}: {})", view.name_of(*id), base.peers.disconnection(*id)?.error)));
+    let names: Vec<String> = disconnected.iter().map(|id| view.name_of(*id).to_string()).collect();
+    Some(format!(
+        "namespace {namespace}: {subject} lack a quorum of {}: not connected to {}{}",
+        levels.quorum.size(),
+        names.join(", "),
+        cause.unwrap_or_default(),
+    ))
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout};
 use crate::cluster::{Cluster, Setup, address};
 use crate::listeners::settings;
 use crate::network::Conditions;
+use crate::ownership::node;
 use crate::resp_client::Reply;
 use crate::world::{Simulation, simulate};
 
@@ -49,6 +50,30 @@ fn readiness_ignores_the_strictest_and_the_laxest_namespace() {
         };
         assert_eq!(["default", "all", "missing"].map(|name| reasons(1, name)), [Some(0), Some(1), None]);
         assert_eq!(reasons(3, "one"), Some(0));
+    });
+}
+
+#[test]
+fn atomic_namespace_is_ready_only_near_its_owners() {
+    simulate(1, 0.0, |simulation| async move {
+        let namespace = Namespace::default();
+        let cluster =
+            start(simulation, Setup { nodes: 5, atomic: [namespace.clone()].into(), ..Setup::default() }).await;
+        let view = cluster.client(1).await.view();
+        let (_, partition) = view.place(&namespace, b"key");
+        let ids = view.ring_of(&namespace).unwrap().preference_list(partition);
+        let is_owner = |number: &usize| ids.iter().any(|id| view.name_of(*id) == node(*number));
+        let (owners, others): (Vec<usize>, Vec<usize>) = (1..=5).partition(is_owner);
+
+        cluster.partition(&owners[..2], &[owners[2], others[0], others[1]], true);
+        sleep(SETTLE_TIME).await;
+        let reasons = |number: usize| cluster.node(number).observer().namespace_not_ready_reasons(&namespace).unwrap();
+        let ready: Vec<usize> = (1..=5).filter(|number| reasons(*number).is_empty()).collect();
+        assert_eq!(ready, owners[..2]);
+
+        cluster.isolate(others[0], true);
+        sleep(SETTLE_TIME).await;
+        assert!(!cluster.is_ready(others[0]), "a node that is alone must not be ready");
     });
 }
 
