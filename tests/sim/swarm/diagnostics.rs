@@ -68,7 +68,8 @@ impl<'a> Inspection<'a> {
         }
         let view = self.injector.timeline.view();
         let check = |member: usize| {
-            let reasons = self.cluster.node(member).observer().not_ready_reasons();
+            let observer = self.cluster.node(member).observer();
+            let mut reasons = observer.not_ready_reasons();
             let has_quorums = |name: &Namespace, level| {
                 let ring = view.ring_of(name).unwrap();
                 let lists = view.partitions().iter().map(|partition| numbers(view, ring.preference_list(partition)));
@@ -78,10 +79,17 @@ impl<'a> Inspection<'a> {
                 })
             };
 
+            let reachable = component(&self.lasting, member, &self.members);
             let symptom = if reasons.is_empty() {
-                (component(&self.lasting, member, &self.members) == [member]).then_some(Symptom::UselessNodeIsReady)
+                (reachable == [member]).then_some(Symptom::UselessNodeIsReady)
             } else {
-                has_quorums(&Namespace::default(), Consistency::Quorum).then_some(Symptom::UsefulNodeIsUnready)
+                // A minority can include the quorum of an atomic namespace. It is then ready only for that namespace.
+                let is_minority = 2 * reachable.len() < self.members.len() && !self.plan.has(Feature::Sites);
+                if is_minority && view.is_atomic(&Namespace::default()) {
+                    reasons = observer.namespace_not_ready_reasons(&Namespace::default()).unwrap();
+                }
+                let is_useful = has_quorums(&Namespace::default(), Consistency::Quorum);
+                (is_useful && !reasons.is_empty()).then_some(Symptom::UsefulNodeIsUnready)
             };
             symptom.map(|symptom| symptom.with(format!("n{member} reports {reasons:?}")))
         };
