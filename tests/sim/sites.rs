@@ -631,7 +631,13 @@ fn owner_that_fails_to_promise_is_not_the_relay() {
 #[test]
 fn retried_proposal_needs_no_relay() {
     simulate(1, 0.0, |simulation| async move {
-        let sites = Sites::pair(simulation).await;
+        // At a per-site level, the proposer would not wait for the last votes, but replicate the result to those owners.
+        let setup = Setup { nodes: 6, site_size: Some(3), level: Some(Consistency::Quorum), ..Setup::default() };
+        let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        let sites = Sites { cluster, site_size: 3, count: 2 };
+        sites.set_wan(|link| link.latency = WAN_ROUND_TRIP / 2);
+        sleep(Duration::from_secs(10)).await;
+
         let mut near = sites.cluster.listeners.connection(1);
         let mut far = sites.cluster.listeners.connection(5);
         let count = async |name: &str| sites.cluster.metric_sum(1, &format!("dynamomini_{name}_total")).await;
