@@ -223,6 +223,8 @@ branches! {
     RelayFailed,
     /// The relay of another site was slow to respond.
     RelaySlow,
+    /// A proposal went to the owners in another site directly, because its batch had lost slow rounds.
+    RelayBypassed,
     /// A peer could not resume its pub/sub messages from the last one received.
     PubsubGap,
     /// A notification of an atomic namespace arrived before an earlier one, and was held back.

@@ -43,7 +43,7 @@ pub const SITE_TRANSIT_BYTES_MAX: usize = 32 << 20;
 pub const DIRECT_READ_BYTES_MAX: usize = 4 << 10;
 /// Size above which consensus takes an extra step to avoid sending a record's values to a node that has them.
 pub const RESENT_BYTES_MAX: usize = 16 * 1024;
-/// Size up to which the proposal of a retried consensus round goes to each owner in another site instead of a relay.
+/// Size up to which a retried proposal may go to each owner in another site instead of a relay.
 pub const DIRECT_RETRY_BYTES_MAX: usize = 4 << 10;
 /// Size above which an owner that lacks a record of a consensus round gets it in a transfer that outlives the round.
 pub const PROMISED_BYTES_MAX: usize = 64 * 1024;

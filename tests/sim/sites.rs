@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use dynamomini::client::{Client, GetOptions, PutOptions, SetOptions};
+use dynamomini::common::coverage::{self, Branch};
 use dynamomini::placement::layout::Change;
 use dynamomini::storage::{DiskFaults, Durability};
 use dynamomini::types::{Consistency, Namespace};
@@ -627,34 +628,28 @@ fn owner_that_fails_to_promise_is_not_the_relay() {
     });
 }
 
-/// A node in each site increments a key at the same time. One of them loses phase 1, and retries if it is the preferred owner.
+/// A node in each site keeps incrementing a key, while the links of one possible relay lose half of their packets.
 #[test]
-fn retried_proposal_needs_no_relay() {
+fn contended_key_bypasses_a_slow_relay() {
     simulate(1, 0.0, |simulation| async move {
-        // At a per-site level, the proposer would not wait for the last votes, but replicate the result to those owners.
-        let setup = Setup { nodes: 6, site_size: Some(3), level: Some(Consistency::Quorum), ..Setup::default() };
-        let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
-        let sites = Sites { cluster, site_size: 3, count: 2 };
-        sites.set_wan(|link| link.latency = WAN_ROUND_TRIP / 2);
-        sleep(Duration::from_secs(10)).await;
-
-        let mut near = sites.cluster.listeners.connection(1);
-        let mut far = sites.cluster.listeners.connection(5);
-        let count = async |name: &str| sites.cluster.metric_sum(1, &format!("dynamomini_{name}_total")).await;
-        let mut retries = 0;
-        for index in 0..KEYS {
-            let rounds = count("consensus_full_rounds").await;
-            let conflicts = count("consensus_conflicts").await;
-            let relayed = count("relayed").await;
-
-            let command = format!("INCR k{index}");
-            let replies: [Reply; 2] = tokio::join!(near.call(&command), far.call(&command)).into();
-            assert!(replies.contains(&Reply::Integer(1)) && replies.contains(&Reply::Integer(2)), "{replies:?}");
-            if count("consensus_conflicts").await > conflicts && count("consensus_full_rounds").await > rounds + 1.0 {
-                retries += 1;
-                assert_eq!(count("relayed").await, relayed, "k{index}");
-            }
+        let sites = Sites::pair(simulation).await;
+        sites.set_wan(|link| link.latency = Duration::from_millis(10));
+        sleep(Duration::from_secs(30)).await;
+        for number in sites.nodes(0) {
+            sites.cluster.network.set_both(address(number).ip(), address(4).ip(), |link| link.loss = 0.5);
         }
-        assert!(retries > 0, "no round was retried");
+
+        for index in 0..KEYS {
+            let increment = async |number: usize, delay_ms: u64| {
+                sleep(Duration::from_millis(delay_ms)).await;
+                sites.cluster.listeners.connection(number).call(&format!("INCR k{index}")).await
+            };
+            let clients = [(1, 0), (5, 60), (2, 200), (6, 300), (3, 400), (5, 500)];
+            let mut replies = join_all(clients.map(|(number, delay_ms)| increment(number, delay_ms))).await;
+            replies.sort();
+            assert_eq!(replies, [1, 2, 3, 4, 5, 6].map(Reply::Integer), "k{index}");
+        }
+        let is_bypass = |(branch, count): (Branch, u64)| branch == Branch::RelayBypassed && count > 0;
+        assert!(coverage::take().into_iter().any(is_bypass), "no proposal has bypassed the relays");
     });
 }

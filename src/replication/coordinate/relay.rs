@@ -24,6 +24,7 @@ use crate::placement::view::ClusterView;
 use crate::replication::coordinate::call::{LocalCall, PeerCall, Response};
 use crate::replication::coordinate::machine::{Event, ResponseSender, StateMachine, Status, Step};
 use crate::replication::coordinate::scope::RequestScope;
+use crate::replication::coordinate::shared::Shared;
 use crate::replication::coordinate::transit::TransitGuard;
 use crate::replication::quorum::Tally;
 use crate::replication::replica::in_flight::WorkGuard;
@@ -32,6 +33,11 @@ use crate::wire::relay::{Receipts, RelayItem};
 
 /// The time that is allowed for each byte of a record before its relay counts as slow.
 const BYTE_DELAY: Duration = Duration::from_micros(1);
+
+/// Returns the time that is allowed for a relay's own write and for its wait for the other owners.
+pub(super) fn processing_time(shared: &Shared) -> Duration {
+    2 * shared.timeouts.hedge
+}
 
 /// Groups the owners in other sites by site, and keeps their order.
 pub(super) fn by_site(view: &ClusterView, owners: impl IntoIterator<Item = NodeId>) -> BTreeMap<&Site, Vec<NodeId>> {
@@ -95,14 +101,13 @@ impl SiteDelivery {
         let mut receipts = Tally::default();
         reachable.iter().for_each(|owner| receipts.ask(*owner));
 
-        // Allow for the round trip, the relay's own write, and the relay's wait for the other owners.
         let rtt = reachable.first().and_then(|relay| shared.peer(*relay).rtt()).unwrap_or_default();
         Self {
             item,
             receipts,
             untried: reachable.into(),
             relays: Tally::default(),
-            slow_after: rtt + 2 * shared.timeouts.hedge + BYTE_DELAY * u32::try_from(bytes).unwrap_or(u32::MAX),
+            slow_after: rtt + processing_time(shared) + BYTE_DELAY * u32::try_from(bytes).unwrap_or(u32::MAX),
             urgency: urgency.map(Arc::downgrade).unwrap_or_default(),
             hint: None,
             options: scope.call_options(scope.deadline),

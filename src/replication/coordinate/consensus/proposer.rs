@@ -31,11 +31,11 @@ use crate::replication::coordinate::consensus::evaluate::{Environment, Evaluatio
 use crate::replication::coordinate::consensus::owners::{Fitness, fitness, preferred_owner, prefers_another};
 use crate::replication::coordinate::consensus::promises::Promises;
 use crate::replication::coordinate::consensus::round::{Failure, Preparation, Proposed, Round};
-use crate::replication::coordinate::is_hopeless;
 use crate::replication::coordinate::key_queue::{Key, Pending};
 use crate::replication::coordinate::machine::{Deferred, Event, StateMachine, Status, Step};
 use crate::replication::coordinate::record_memory::RecordPermit;
 use crate::replication::coordinate::shared::Shared;
+use crate::replication::coordinate::{is_hopeless, relay};
 use crate::replication::limits;
 use crate::replication::quorum::Tally;
 use crate::replication::replica::acceptor::{Ticket, Unconfirmed};
@@ -92,6 +92,8 @@ pub(super) struct Proposer {
     failures: u32,
     /// The duration of the latest full round that has ended in a conflict.
     lost_round_time: Duration,
+    /// Whether a slow relay may be the reason why the batch keeps losing its rounds.
+    avoids_relays: bool,
     /// The ballot of this batch's latest round.
     ballot: Ballot,
     /// The ticket of the base of this batch's latest fast round.
@@ -210,6 +212,7 @@ impl Proposer {
             fast_retries,
             failures,
             lost_round_time: Duration::ZERO,
+            avoids_relays: false,
             ballot: Ballot::NONE,
             ticket,
             defer_until,
@@ -258,8 +261,8 @@ impl Proposer {
             return None;
         }
 
-        let is_retry = self.failures > 0;
-        let started = Round::start(&self.batch.key, &self.batch.operations, is_retry, step).and_then(|round| {
+        let round = Round::start(&self.batch.key, &self.batch.operations, self.avoids_relays, step);
+        let started = round.and_then(|round| {
             let progress = match self.check_proposer(&round, step)? {
                 Some(progress) => Ok(progress),
                 None => round.check_reachable(step).map_err(Failure::Error).and_then(|()| match self.is_fast {
@@ -415,6 +418,9 @@ impl Proposer {
                     return Duration::ZERO;
                 }
                 self.lost_round_time = step.since(round.scope.arrived);
+                // Only phase 2 uses relays, and a batch that has lost in that phase is in doubt.
+                let was_slow = self.lost_round_time >= FULL_ROUND_TRIPS * rtt + relay::processing_time(shared);
+                self.avoids_relays |= was_slow && batch.in_doubt > 0 && self.failures + 1 >= DUEL_FAILURES;
                 let text = "timed out because of contention: other nodes are writing the same key";
                 (ServeError::Overloaded(text.to_owned()), true)
             }

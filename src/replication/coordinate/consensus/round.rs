@@ -69,8 +69,8 @@ pub(super) struct Round {
     pub(super) needed: [Quorum; 2],
     /// Whether fallback nodes may store the result for owners that are down.
     pub(super) sloppy: bool,
-    /// Whether an earlier full round of the batch has failed.
-    is_retry: bool,
+    /// Whether a small proposal goes to each owner in another site directly.
+    avoids_relays: bool,
     verb: Verb,
     pub(super) scope: OwnedScope,
     /// The owners that could not vote when the round started, with the reasons.
@@ -132,7 +132,7 @@ impl Round {
     pub(super) fn start(
         key: &Key,
         batch: &[Pending],
-        is_retry: bool,
+        avoids_relays: bool,
         step: &Step<'_>,
     ) -> Result<Box<Self>, ServeError> {
         // Read the view only after registering this round. An ownership change waits for all work that uses an earlier
@@ -169,7 +169,7 @@ impl Round {
             key: key.location.storage_key.clone(),
             needed: [majority[0].and(requested[0]), majority[1].and(requested[1])],
             sloppy: batch.iter().all(|pending| pending.submission.sloppy),
-            is_retry,
+            avoids_relays,
             verb: if is_read { Verb::Read } else { Verb::Write },
             view,
             tree,
@@ -343,9 +343,14 @@ impl Round {
         // A proposal without phase 1 is never relayed. It has at most two receivers, and each of them must check that
         // this node's record was current when it sent the proposal.
         //
-        // Neither is a small proposal of a retry. A slow relay delays the votes of its whole site, and other proposers
-        // can abort the round for as long as those are missing.
-        let is_direct = !is_prepared || self.is_retry && record.len() <= limits::DIRECT_RETRY_BYTES_MAX;
+        // A slow relay delays the votes of its whole site, and other proposers can abort the round for as long as those
+        // are missing. A batch that keeps losing such rounds therefore sends a small proposal directly too.
+        let bypasses_relays = self.avoids_relays && record.len() <= limits::DIRECT_RETRY_BYTES_MAX;
+        coverage::reached_if(
+            bypasses_relays && self.voters().any(|node| self.view.is_remote(node)),
+            Branch::RelayBypassed,
+        );
+        let is_direct = !is_prepared || bypasses_relays;
         let needs_relay = |node: &NodeId| !is_direct && self.view.is_remote(*node);
         for node in self.voters().filter(|node| *node != shared.id && !needs_relay(node)) {
             self.ask(&mut votes, node, PeerCall::Accept(accept.clone()), step);
