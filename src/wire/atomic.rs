@@ -33,7 +33,7 @@ pub struct Bundle {
     /// bundle without transactions cancels the earlier attempts.
     pub transactions: Vec<(Transaction, u64)>,
     /// Present if the sequencer may [withhold](Output::Withheld) transactions that would delay other clients. It is the
-    /// size of the output above which a transaction is withheld.
+    /// largest output that a transaction may have without being withheld.
     #[serde(skip)]
     pub output_max: Option<usize>,
 }

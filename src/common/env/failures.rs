@@ -59,9 +59,10 @@ impl Streak {
         now - self.last > self.mean_interval().map_or(RETRY_INTERVAL_MAX, longest_gap)
     }
 
+    /// Adds a failure to the streak.
     fn extend(&mut self, error: String, now: Instant) {
-        // A single failure does not show how often the job retries. If the retries turn out to be quick, the job had
-        // abandoned the step before the previous failure.
+        // If this failure follows the previous one much sooner than the earlier failures followed each other, the previous
+        // failure has started a new series of retries. The earlier failures then no longer count.
         let was_abandoned = self.mean_interval().is_some_and(|earlier| earlier > longest_gap(now - self.last));
         if was_abandoned && !self.is_persistent() {
             self.first = self.last;

@@ -418,8 +418,8 @@ impl Proposer {
                     return Duration::ZERO;
                 }
                 self.lost_round_time = step.since(round.scope.arrived);
-                // Only phase 2 uses relays, and a batch that has lost in that phase is in doubt.
                 let was_slow = self.lost_round_time >= FULL_ROUND_TRIPS * rtt + relay::processing_time(shared);
+                // Only phase 2 uses relays. A batch that is not in doubt has lost in phase 1, so no relay was the cause.
                 self.avoids_relays |= was_slow && batch.in_doubt > 0 && self.failures + 1 >= DUEL_FAILURES;
                 let text = "timed out because of contention: other nodes are writing the same key";
                 (ServeError::Overloaded(text.to_owned()), true)
