@@ -52,7 +52,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(2);
 pub struct WatchOptions {
     /// Whether to omit values.
     pub keys_only: bool,
-    /// The resume token of an earlier watch. Without a token, only future changes are reported.
+    /// The resume token of an earlier watch. Without a token, the watch starts now. It may still report a recent write
+    /// that had not reached every owner.
     pub resume: Option<Resume>,
 }
 

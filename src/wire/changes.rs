@@ -133,7 +133,7 @@ pub struct ChangesRequest {
     pub namespace: Namespace,
     /// The prefix that keys must have.
     pub prefix: Blob,
-    /// The caller's position. With `None`, the node immediately returns its current cursor.
+    /// The caller's position. With `None`, the node returns the cursor at which a new watch starts.
     #[serde(rename = "known")]
     pub position: Option<WatchPosition>,
     /// The state of the node's record scan, if one is in progress.

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::process::Stdio;
 
 use bytes::Bytes;
-use dynamomini::client::{Client, Resume, Watch, WatchOptions};
+use dynamomini::client::{Client, Resume, SetOptions, Watch, WatchOptions};
+use dynamomini::types::Consistency;
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -67,11 +68,12 @@ async fn catch_up(client: &Client, watch: &mut Watch, reported: &mut ValuesByKey
 async fn watch_through_restarts(mut cluster: Cluster) {
     let client = cluster.client().await;
     let (mut expected, mut reported) = (ValuesByKey::new(), ValuesByKey::new());
-    client.set("users/old", "before").await.unwrap();
-    client.set("others/1", "x").await.unwrap();
+    // An owner that receives a write only after the watch has begun may report it.
+    client.set_with("users/old", "before", SetOptions::default().w(Consistency::All)).await.unwrap();
 
     let mut watch = client.watch("users/", WatchOptions::default());
     watch.begin().await.unwrap();
+    client.set("others/1", "x").await.unwrap();
     for key in 0..60 {
         write(&client, &mut expected, key, Some(key)).await;
     }
@@ -104,7 +106,8 @@ async fn watch_through_restarts(mut cluster: Cluster) {
 
     // Repairs between nodes must not cause old values to be reported.
     catch_up(&client, &mut watch, &mut reported, &expected).await;
-    assert!(!reported.contains_key("users/old") && !reported.contains_key("others/1"));
+    assert!(!reported.contains_key("users/old"), "a value from before the watch was reported after a restart");
+    assert!(!reported.contains_key("others/1"), "a key without the prefix was reported");
     client.close().await;
     assert!(watch.next().await.unwrap().is_none(), "closing the client must end the watch");
 }

@@ -5,8 +5,8 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dynamomini::client::{Client, Found, GetOptions, PutOptions, Resume, Watch, WatchOptions};
-use dynamomini::storage::Durability;
+use dynamomini::client::{Client, Found, GetOptions, PutOptions, Resume, SetOptions, Watch, WatchOptions};
+use dynamomini::storage::{DiskFaults, Durability};
 use dynamomini::types::Consistency;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -82,17 +82,21 @@ impl Watcher {
         }
     }
 
+    /// Resumes the watch from the saved token, and drops it after `duration`.
+    async fn watch_for(&mut self, duration: Duration) {
+        let mut watch = self.resume();
+        let watching = async {
+            loop {
+                self.next_change(&mut watch).await;
+            }
+        };
+        drop(timeout(duration, watching).await);
+    }
+
     /// Repeatedly watches for a random time, drops the watch, and resumes it from the saved token.
     async fn run(&mut self, rng: &mut StdRng, stopped: &Cell<bool>) {
         while !stopped.get() {
-            let mut watch = self.resume();
-            let duration = Duration::from_millis(rng.random_range(0..4_000));
-            let watching = async {
-                loop {
-                    self.next_change(&mut watch).await;
-                }
-            };
-            drop(timeout(duration, watching).await);
+            self.watch_for(Duration::from_millis(rng.random_range(0..4_000))).await;
             sleep(Duration::from_millis(rng.random_range(0..1_500))).await;
         }
     }
@@ -182,7 +186,10 @@ async fn scenario(simulation: Simulation) -> usize {
     let mut cluster = Cluster::start_with(simulation.clone(), conditions, setup).await;
     let writers = [cluster.client(1).await, cluster.client(2).await];
     let mut rngs = ["one", "two", "watcher"].map(|name| simulation.rng(name));
-    let mut watcher = Watcher::new(cluster.client(3).await).await;
+    let watching_client = cluster.client(3).await;
+    // The expected state never includes this key, so no fault may cause it to be reported.
+    writers[0].set_with("k/old", "before", SetOptions::default().w(Consistency::All)).await.unwrap();
+    let mut watcher = Watcher::new(watching_client).await;
 
     for _ in 0..ROUNDS {
         let stopped = Cell::new(false);
@@ -238,5 +245,42 @@ fn write_that_its_coordinator_lost_is_reported() {
         cluster.start_node_on(2, Some(with_write)).await;
         expected.insert("k/lost".to_owned(), vec!["value".to_owned()]);
         watcher.catch_up(&expected).await;
+    });
+}
+
+/// n3 is still storing two acknowledged writes when the watch begins. Neither its journal nor the scans that follow a
+/// restart of each node may report them.
+#[test]
+fn writes_before_the_watch_are_not_reported() {
+    const DISK_DELAY: Duration = Duration::from_millis(50);
+    simulate(1, 0.0, |simulation| async move {
+        let setup = Setup { nodes: 3, durability: Some(Durability::EveryBatch), ..Setup::default() };
+        let mut cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        let writer = cluster.pinned(1, 1).await;
+        let watching_client = cluster.client(2).await;
+        // The nodes need this long to connect to each other.
+        sleep(Duration::from_secs(10)).await;
+
+        let mut watchers = Vec::new();
+        cluster.host(3).disk.set_faults(DiskFaults { slow: Some((DISK_DELAY, DISK_DELAY)), ..DiskFaults::default() });
+        writer.put("k/put", "before", PutOptions::default()).await.unwrap();
+        watchers.push((Watcher::new(watching_client.clone()).await, "k/put"));
+        sleep(Duration::from_secs(1)).await;
+        writer.set("k/set", "before").await.unwrap();
+        watchers.push((Watcher::new(watching_client).await, "k/set"));
+        cluster.host(3).disk.set_faults(DiskFaults::default());
+        writer.set("k/new", "after").await.unwrap();
+
+        for restarted in [None, Some(1), Some(2), Some(3)] {
+            if let Some(number) = restarted {
+                cluster.crash(number);
+                cluster.start_node(number).await;
+            }
+            for (watcher, earlier_key) in &mut watchers {
+                watcher.watch_for(Duration::from_secs(10)).await;
+                assert!(watcher.reported.contains_key("k/new"));
+                assert!(!watcher.reported.contains_key(*earlier_key), "{earlier_key} was reported");
+            }
+        }
     });
 }

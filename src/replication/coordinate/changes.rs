@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::common::env::millis;
 use crate::model::keyspace::Keyspace;
 use crate::model::types::{Bucket, NodeId};
-use crate::model::version::{Actor, Siblings, Version};
+use crate::model::version::{Actor, Siblings, Stamp, Version};
 use crate::model::{internal_key, record};
 use crate::net::Peer;
 use crate::replication::base::NodeHandles;
@@ -53,6 +53,8 @@ use crate::wire::rpc::{KeyRead, ScanCursor};
 /// The time to wait after a change before responding. Further changes can join the same response, which reduces the
 /// number of responses under load.
 const COALESCE_DELAY: Duration = Duration::from_millis(10);
+/// The longest time that a new watch waits for the writes that this node is storing. Slower writes may be reported.
+const START_WAIT_MAX: Duration = Duration::from_millis(500);
 /// A scan reports a change again if it was made at most this many milliseconds before the client's watermark for this
 /// node.
 const REPLAY_MS: u64 = 60_000;
@@ -116,7 +118,7 @@ async fn wait_for_changes(
     let Some(known) = known else {
         return Ok(ChangesReply {
             items: Vec::new(),
-            continuation: Continuation::Journal(current_cursor(coordinator)),
+            continuation: Continuation::Journal(start_cursor(coordinator, deadline).await),
             lacks_deletes: false,
         });
     };
@@ -156,6 +158,23 @@ async fn wait_for_changes(
             () = sleep_until(deadline) => {}
             () = changed => sleep(COALESCE_DELAY).await,
         }
+    }
+}
+
+/// Returns the cursor at which a new watch starts.
+///
+/// The current watermark excludes the current millisecond, and everything since the start of the oldest batch in
+/// flight. A watch that started there would report writes that have already been acknowledged, so this function waits
+/// until the watermark has passed the time of the request.
+async fn start_cursor(base: &NodeHandles, deadline: Instant) -> NodeCursor {
+    let requested = Stamp::at(base.env.wall_ms());
+    let deadline = deadline.min(Instant::now() + START_WAIT_MAX);
+    loop {
+        let cursor = current_cursor(base);
+        if cursor.watermark.is_some_and(|watermark| watermark.stamp >= requested) || Instant::now() >= deadline {
+            return cursor;
+        }
+        sleep(Duration::from_millis(1)).await;
     }
 }
 
@@ -264,18 +283,19 @@ impl WatchPoll<'_> {
             && version.stamp.wall_ms().saturating_add(REPLAY_MS) > last_poll.wall_ms()
     }
 
-    /// Checks whether a scan may skip this record. A version is never skipped if it was written shortly before the
-    /// client's watermark for this node. Around that time, this node may have reported an older value of the key, and
-    /// the scan must correct that report.
+    /// Checks whether a scan may skip this record. A version is not skipped if it was written after the watch began,
+    /// and shortly before the client's watermark for this node. Around that time, this node may have reported an older
+    /// value of the key, and the scan must correct that report.
     fn can_skip_in_scan(&self, state: &Siblings) -> bool {
         let watermark_ms = self
             .known
             .cursor(self.coordinator.id)
             .and_then(|node_cursor| node_cursor.watermark)
             .map_or(0, |watermark| watermark.stamp.wall_ms());
-        let replay_from = watermark_ms.saturating_sub(REPLAY_MS).max(self.known.since.wall_ms());
-        let latest = state.latest_stamp().unwrap_or_default().wall_ms();
-        self.is_known(state) && (latest < replay_from || latest > watermark_ms)
+        let replayed_ms = watermark_ms.saturating_sub(REPLAY_MS)..=watermark_ms;
+        let latest = state.latest_stamp().unwrap_or_default();
+        let is_replayed = latest > self.known.since && replayed_ms.contains(&latest.wall_ms());
+        self.is_known(state) && !is_replayed
     }
 
     /// Scans the next records, and returns the changed ones with the position to continue from.
