@@ -473,6 +473,7 @@ impl Serve {
                 Box::pin(merge::accept(core, caller, proposals, scope)).await.map(Reply::Votes)
             }
             Request::Fence(ballot) => Box::pin(core.replica.fence(ballot)).await.map(Reply::Fenced),
+            Request::OpenPromises => Box::pin(core.replica.open_promises()).await.map(Reply::Fenced),
             Request::Reserve(_) => Err(merge::reservations_unsupported()),
             Request::Release { .. } => Ok(Reply::Done),
             Request::FetchPage(page) => Box::pin(self.page(page, scope.deadline)).await,

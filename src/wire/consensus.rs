@@ -146,7 +146,7 @@ pub enum Vote {
     Rejected(Ballot),
 }
 
-/// An owner's reply to `Request::Fence`, which makes the owner reject all ballots up to a given ballot.
+/// An owner's highest ballot and open promises, with which it replies to `Request::Fence` and `Request::OpenPromises`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Fenced {
     /// A ballot at least as high as any that the owner has proposed or promised.

@@ -202,6 +202,7 @@ impl Request {
             Self::FetchSmall { .. } => (Self::HEADERS_PROTOCOL, RequestKind::Fetch, GarbageCollection, Members, 1),
             Self::Relay(relay) => (3, RequestKind::Apply, OwnershipChanges, Members, relay.items.len().max(1)),
             Self::Fence(_) => (3, RequestKind::Fence, GarbageCollection, Members, 0),
+            Self::OpenPromises => (5, RequestKind::Fence, GarbageCollection, Members, 0),
             Self::Gossip(_) => (1, RequestKind::Gossip, GarbageCollection, Members, 0),
             Self::SyncRoots(_) => (1, RequestKind::SyncRoots, GarbageCollection, Members, 0),
             Self::SyncSums(_) => (1, RequestKind::SyncSums, GarbageCollection, Members, 0),

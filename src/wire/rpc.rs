@@ -258,6 +258,8 @@ pub enum Request {
     /// Protocol 5, peers only: the sender is short of memory, so caches must add no keys to its partitions for the next
     /// seconds. The reply is [`Reply::Done`].
     MemoryLow,
+    /// Protocol 5, peers only: return the owner's open promises without setting a fence. The reply is [`Reply::Fenced`].
+    OpenPromises,
 }
 
 impl Request {
@@ -340,7 +342,7 @@ pub enum Reply {
     Votes(Vec<Result<Vote, error::ServeError>>),
     /// The result of a submitted operation.
     Applied(Applied),
-    /// The reply to [`Request::Fence`]: the node now rejects all ballots up to the given one.
+    /// The reply to [`Request::Fence`] and [`Request::OpenPromises`].
     Fenced(Fenced),
     /// The result of a step in a round of garbage collection.
     Gc(GcReply),
@@ -469,6 +471,7 @@ mod tests {
         assert_eq!(hex(&Request::Replace(Vec::new())), "1a00");
         assert_eq!(hex(&Request::ServedTrees(Vec::new())), "3e00");
         assert_eq!(hex(&Request::MemoryLow), "3f");
+        assert_eq!(hex(&Request::OpenPromises), "40");
         let storage_key = StorageKeyRef { bucket: Bucket(1), key: Blob::copy(b"k") };
         let request = RequestId { client: 1, sequence: 2 };
         assert_eq!(hex(&Request::WasReplaced { storage_key, request }), "1b01016b0102");

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
+use crate::ownership;
 use crate::resp_client::Reply;
 use crate::world::{Simulation, for_each_seed, seeds, simulate};
 
@@ -408,6 +409,29 @@ fn fence_starts_no_second_sequencer() {
         assert!(coverage::take().iter().any(|(branch, count)| *branch == Branch::AtomicBatchFenced && *count > 0));
         assert_eq!(batches_at(&cluster, &others).await, before);
     });
+}
+
+/// A joining node asks the owners for their promises while the sequencer stages its changes over slow links. No owner
+/// has lost data, so the batch must not be repeated.
+#[test]
+fn join_voids_no_acknowledgements() {
+    for round_trip_ms in [4, 20, 40] {
+        simulate(1, 0.0, move |simulation| async move {
+            Knob::RegisterSize.shrink(64);
+            let (mut cluster, sequencer, others) = start_warm_sequencer(simulation, round_trip_ms).await;
+            for other in others {
+                cluster.network.set(address(sequencer).ip(), address(other).ip(), |link| link.bandwidth = Some(100e3));
+            }
+            cluster.start_joining(4).await;
+            let joined = async {
+                while !cluster.layout_of(sequencer).layout.current.has(&ownership::node(4)) {
+                    sleep(Duration::from_millis(100)).await;
+                }
+            };
+            keep_busy(&cluster, sequencer, &format!("SET b {}", "x".repeat(30_000)), joined).await;
+            assert!(coverage::take().contains(&(Branch::AtomicBatchFenced, 0)));
+        });
+    }
 }
 
 /// Sends a bundle to an owner whose sequencer loses every conflict to the preferred owner's.

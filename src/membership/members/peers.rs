@@ -467,6 +467,14 @@ impl Peers {
         }
     }
 
+    /// Returns a peer's open consensus promises, without setting a fence.
+    pub(crate) async fn open_promises(&self, node: NodeId, options: CallOptions) -> Result<Fenced, PeerError> {
+        match self.request(node, Request::OpenPromises, options).await? {
+            Reply::Fenced(fenced) => Ok(fenced),
+            other => Err(unexpected(other)),
+        }
+    }
+
     /// Asks an owner which of the versions in `request` it has already removed from its store. The response has one
     /// entry per key.
     pub(crate) async fn query_dropped_versions(

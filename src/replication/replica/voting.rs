@@ -220,14 +220,27 @@ impl Replica {
     }
 
     /// Rejects all ballots up to `ballot` from now on. Returns once all previously accepted proposals are stored.
+    ///
+    /// The caller may have lost records, so every fence voids the acknowledgements that a sequencer is collecting. That
+    /// includes a fence at [`Ballot::NONE`], which an owner with a corrupt record sets if it has forgotten no promise.
     pub(crate) async fn fence(&self, ballot: Ballot) -> Result<Fenced, ServeError> {
         self.fence_count.fetch_add(1, Ordering::SeqCst);
         self.acceptor.fence(ballot);
         // The fence must survive a restart, or this node could promise one of these ballots afterwards.
         self.barrier_with_ceiling(ballot).await?;
+        Ok(self.promises())
+    }
+
+    /// Returns the open promises, once all previously accepted proposals are stored.
+    pub(crate) async fn open_promises(&self) -> Result<Fenced, ServeError> {
+        self.barrier_with_ceiling(Ballot::NONE).await?;
+        Ok(self.promises())
+    }
+
+    fn promises(&self) -> Fenced {
         let open = self.acceptor.open_promises();
         let open = open.map(|open| open.iter().map(|(key, ballot)| (key_ref(key), *ballot)).collect());
-        Ok(Fenced { highest: self.acceptor.highest(), open })
+        Fenced { highest: self.acceptor.highest(), open }
     }
 
     /// Returns the number of fences since the start. An owner that has lost data sets one before it catches up.

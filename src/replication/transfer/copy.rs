@@ -31,6 +31,7 @@ use crate::replication::replica::acceptor::TreeSet;
 use crate::replication::transfer::{Rebalancer, poll_interval, request_by_name, wait_for_change};
 use crate::wire::consensus::Fenced;
 use crate::wire::layout::{LayoutReply, LayoutRequest};
+use crate::wire::rpc::Request;
 use crate::wire::sync::TreeId;
 
 /// The delay after a failed fetch.
@@ -284,7 +285,13 @@ async fn enforcing_owners(rebalancer: &Rebalancer, view: &ClusterView, gained: &
 async fn open_promises(base: &NodeHandles, owners: &mut BTreeSet<NodeId>) -> Vec<Fenced> {
     let mut promises = Vec::new();
     for owner in owners.clone() {
-        let fenced = base.peers.fence(owner, Ballot::NONE, CallOptions::internal(limits::FENCE_TIMEOUT)).await;
+        let options = CallOptions::internal(limits::FENCE_TIMEOUT);
+        let fenced = if base.peer(owner).protocol() >= Some(Request::OpenPromises.protocol()) {
+            base.peers.open_promises(owner, options).await
+        } else {
+            // An older release reports its promises only after a fence, which makes its sequencers repeat their batches.
+            base.peers.fence(owner, Ballot::NONE, options).await
+        };
         track("get an owner's consensus promises", owner, &fenced);
         match fenced {
             Ok(fenced) => promises.push(fenced),
