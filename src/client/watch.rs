@@ -97,7 +97,7 @@ impl FromStr for Resume {
             Invalid::new(
                 "resume token",
                 text.chars().take(64).collect::<String>(),
-                "a token returned by an earlier watch",
+                "use a token that an earlier watch has returned",
             )
         };
         state.map(|state| Self(Arc::new(state))).ok_or_else(invalid)
