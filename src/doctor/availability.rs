@@ -6,14 +6,14 @@ use std::fmt;
 use crate::doctor::format::{list, names, verb};
 use crate::doctor::{Finding, Kind, QueryResult, Severity, responders};
 use crate::model::hash::ClusterHash;
-use crate::model::types::{Namespace, NodeId, NodeName, PartitionId, Site};
+use crate::model::types::{Copies, Namespace, NodeId, NodeName, PartitionId, Site};
 use crate::placement::quorum::Quorum;
 use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
 
-/// The availability of the partitions in all namespaces that have the same replication factor. Each partition is
-/// counted once, not once per namespace.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+/// The availability of the partitions in all namespaces that have the same replication factor and the same counts.
+/// Each partition is counted once, not once per namespace.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Availability {
     pub namespaces: Vec<Namespace>,
     /// The replication factor.
@@ -126,20 +126,20 @@ pub(super) fn unavailable_members(queries: &[QueryResult], findings: &[Finding])
 /// A replication factor: the total number of copies, and the number in each site.
 type Factor<'a> = (u8, Vec<(&'a Site, usize)>);
 
-/// Returns one entry for each replication factor, in ascending order.
+/// Returns the availability of all namespaces, in ascending order of their replication factors. One factor can have
+/// several entries, because an atomic namespace has its own owners.
 pub(super) fn count(view: &ClusterView, unavailable: &BTreeSet<NodeName>) -> Vec<Availability> {
     let unavailable = unavailable.iter().map(ClusterHash::node_id).collect();
-    let mut by_factor: BTreeMap<Factor<'_>, Availability> = BTreeMap::new();
+    let mut by_ring: BTreeMap<Copies, Availability> = BTreeMap::new();
+    let mut entries: BTreeMap<(Factor<'_>, Availability), Vec<Namespace>> = BTreeMap::new();
     for (namespace, policy) in view.namespaces() {
-        if let Some(ring) = view.ring_of(namespace) {
-            let sites = ring.sites().iter().map(|span| (&span.site, span.positions.len())).collect();
-            let entry = by_factor
-                .entry((policy.n, sites))
-                .or_insert_with(|| Availability::of_ring(ring, policy.n, &unavailable));
-            entry.namespaces.push(namespace.clone());
-        }
+        let Some(copies) = view.copies(namespace) else { continue };
+        let Some(ring) = view.ring(copies) else { continue };
+        let counts = by_ring.entry(copies).or_insert_with(|| Availability::of_ring(ring, policy.n, &unavailable));
+        let sites = ring.sites().iter().map(|span| (&span.site, span.positions.len())).collect();
+        entries.entry(((policy.n, sites), counts.clone())).or_default().push(namespace.clone());
     }
-    by_factor.into_values().collect()
+    entries.into_iter().map(|((_, counts), namespaces)| Availability { namespaces, ..counts }).collect()
 }
 
 /// Reports the partitions that have no quorum, if there are any.

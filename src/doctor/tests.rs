@@ -5,7 +5,7 @@ use crate::doctor::{
 };
 use crate::model::hash::ClusterHash;
 use crate::model::types::{
-    Consistency, Epoch, Namespace, NamespacePolicy, NamespaceUsage, NodeName, Partitions, Quota,
+    Consistency, Epoch, Namespace, NamespacePolicy, NamespaceUsage, NodeName, Partitions, Quota, Site,
 };
 use crate::placement::cluster_info::{ClusterInfo, MemberInfo};
 use crate::placement::layout::Layout;
@@ -179,27 +179,35 @@ fn revoked_member_needs_a_new_certificate() {
     assert_finding(&only(found), Kind::MemberDown, Severity::Critical, &["n3"], &["new key", "cluster remove n3"]);
 }
 
-/// Diagnoses a five-node cluster in which the first `down` nodes are down. With three replicas, each node owns about
-/// 60% of the partitions.
-fn diagnose_outage(down: usize) -> Diagnosis {
-    let nodes = ["n1", "n2", "n3", "n4", "n5"];
+const FIVE_NODES: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
+
+/// Describes a five-node cluster. With three replicas, each node owns about 60% of the partitions.
+fn five_node_cluster() -> ClusterInfo {
     let member = |node| MemberInfo { name: name(node), quic: String::new(), zone: "z".parse().unwrap(), weight: 100 };
     let namespace = |(name, n)| (Namespace::new(name).unwrap(), NamespacePolicy { n, ..NamespacePolicy::default() });
     let info = ClusterInfo {
         cluster: "shop".parse().unwrap(),
         partitions: Partitions::new(1_024).unwrap(),
-        members: nodes.map(member).into(),
+        members: FIVE_NODES.map(member).into(),
         namespaces: [("carts", 3), ("default", 3), ("orders", 5)].map(namespace).into(),
         node: name("n5"),
         layout: Layout::default(),
     };
+    info.with_initial_layout()
+}
 
-    let mut queries = nodes.map(healthy);
+/// Diagnoses the five-node cluster while its first `down` nodes are down.
+fn diagnose_outage(down: usize) -> Diagnosis {
+    diagnose_outage_in(&ClusterView::new(five_node_cluster()).unwrap(), down)
+}
+
+fn diagnose_outage_in(view: &ClusterView, down: usize) -> Diagnosis {
+    let mut queries = FIVE_NODES.map(healthy);
     queries[..down].iter_mut().for_each(|query| query.report = Err("no response".to_owned()));
     for query in &mut queries[down..] {
-        report(query).peers.extend(nodes[..down].iter().map(|node| unreached(node, MemberState::Failed)));
+        report(query).peers.extend(FIVE_NODES[..down].iter().map(|node| unreached(node, MemberState::Failed)));
     }
-    diagnose(&ClusterView::new(info.with_initial_layout()).unwrap(), &queries)
+    diagnose(view, &queries)
 }
 
 #[test]
@@ -214,6 +222,28 @@ fn outage_is_counted_in_partitions() {
     assert!(matches!(counts(2, 0), [1..=1_024, 1..=1_024, 1..=1_024, 0]), "{:?}", counts(2, 0));
     assert!(matches!(counts(4, 0), [0, 0, 600..=630, _]), "{:?}", counts(4, 0));
     assert_eq!([counts(2, 1), counts(3, 1)], [[0, 1_024, 0, 0], [0, 0, 1_024, 0]]);
+}
+
+/// All partitions of an atomic namespace have the same owners, so an outage affects all of them or none.
+#[test]
+fn atomic_namespace_is_counted_by_its_own_owners() {
+    let carts = Namespace::new("carts").unwrap();
+    let mut info = five_node_cluster();
+    info.layout.current.copies.insert(carts.in_site(&Site::anchor()), 0);
+    let view = ClusterView::new(info).unwrap();
+    let ring = view.ring_of(&carts).unwrap();
+    let owners = ring.preference_list(ring.partitions().iter().next().unwrap());
+
+    for down in 1..=3 {
+        let is_down = |node: &&&str| owners.contains(&ClusterHash::node_id(&name(node)));
+        let owners_down = FIVE_NODES[..down].iter().filter(is_down).count();
+        let availability = diagnose_outage_in(&view, down).availability;
+        let entry = availability.iter().find(|entry| entry.namespaces.contains(&carts)).unwrap();
+        assert_eq!(entry.namespaces, std::slice::from_ref(&carts));
+        let counts = [entry.all_replicas, entry.quorum, entry.minority, entry.no_replica];
+        assert_eq!(counts[owners_down], 1_024, "{entry:?}");
+    }
+    assert_eq!(diagnose_outage_in(&view, 0).availability, diagnose_outage(0).availability);
 }
 
 #[test]
