@@ -131,6 +131,7 @@ type Factor<'a> = (u8, Vec<(&'a Site, usize)>);
 pub(super) fn count(view: &ClusterView, unavailable: &BTreeSet<NodeName>) -> Vec<Availability> {
     let unavailable = unavailable.iter().map(ClusterHash::node_id).collect();
     let mut by_ring: BTreeMap<Copies, Availability> = BTreeMap::new();
+    // The `Availability` in a key holds only the counts. Its list of namespaces is empty.
     let mut entries: BTreeMap<(Factor<'_>, Availability), Vec<Namespace>> = BTreeMap::new();
     for (namespace, policy) in view.namespaces() {
         let Some(copies) = view.copies(namespace) else { continue };

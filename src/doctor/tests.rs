@@ -235,8 +235,8 @@ fn atomic_namespace_is_counted_by_its_own_owners() {
     let owners = ring.preference_list(ring.partitions().iter().next().unwrap());
 
     for down in 1..=3 {
-        let is_down = |node: &&&str| owners.contains(&ClusterHash::node_id(&name(node)));
-        let owners_down = FIVE_NODES[..down].iter().filter(is_down).count();
+        let is_owner = |node: &&&str| owners.contains(&ClusterHash::node_id(&name(node)));
+        let owners_down = FIVE_NODES[..down].iter().filter(is_owner).count();
         let availability = diagnose_outage_in(&view, down).availability;
         let entry = availability.iter().find(|entry| entry.namespaces.contains(&carts)).unwrap();
         assert_eq!(entry.namespaces, std::slice::from_ref(&carts));

@@ -248,8 +248,8 @@ fn write_that_its_coordinator_lost_is_reported() {
     });
 }
 
-/// n3 is still storing two acknowledged writes when the watch begins. Neither its journal nor the scans that follow a
-/// restart of each node may report them.
+/// Each of two watches begins while n3 is still storing an acknowledged write. The watch must not report that write,
+/// either from n3's journal or from the scan after a node's restart.
 #[test]
 fn writes_before_the_watch_are_not_reported() {
     const DISK_DELAY: Duration = Duration::from_millis(50);

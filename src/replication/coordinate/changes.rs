@@ -53,7 +53,8 @@ use crate::wire::rpc::{KeyRead, ScanCursor};
 /// The time to wait after a change before responding. Further changes can join the same response, which reduces the
 /// number of responses under load.
 const COALESCE_DELAY: Duration = Duration::from_millis(10);
-/// The longest time that a new watch waits for the writes that this node is storing. Slower writes may be reported.
+/// The longest time that a new watch waits for the writes that this node is storing. If a write takes longer, the watch
+/// may report it.
 const START_WAIT_MAX: Duration = Duration::from_millis(500);
 /// A scan reports a change again if it was made at most this many milliseconds before the client's watermark for this
 /// node.
