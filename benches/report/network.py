@@ -7,7 +7,7 @@ from pathlib import Path
 
 from table import Table, from_tsv, number
 
-LOSS_PERCENTS = "0,1,5"
+LOSS_PERCENTS = "0,1,5,10,20,30"
 LINK_PROFILES = "wan,wifi-bad,satellite-geo"
 SECONDS = 10
 
@@ -36,7 +36,7 @@ def loss(program: Path) -> Table:
             "p99": row["p99_rtt"],
             "Errors": str(int(row["errors"]) + int(row["not_begun"])),
         }
-        for row in run_lab(program, "trips.tsv", "trips", "--losses", LOSS_PERCENTS, "--storage", "memory")
+        for row in run_lab(program, "sweep.tsv", "sweep", "--losses", LOSS_PERCENTS, "--storage", "memory")
     ]
     return sorted(table, key=lambda row: number(row["Loss (%)"]))
 

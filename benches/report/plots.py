@@ -54,7 +54,9 @@ def loss(table: Table) -> Figure:
     ):
         points = [(number(row["Loss (%)"]), number(row["p99"])) for row in table if row["Operation"] == operation]
         axes.plot(*zip(*points, strict=True), marker="o", color=color, label=operation)
-    axes.set(xlabel="Packet loss in each direction (%)", ylabel="p99 (round trips)", ylim=(0, None))
+    axes.set(xlabel="Packet loss in each direction (%)", ylabel="p99 (round trips)", yscale="log")
+    axes.set_yticks([1, 2, 5, 10], ["1", "2", "5", "10"])
+    axes.minorticks_off()
     figure.legend(loc="outside right center", frameon=False)
     return figure
 

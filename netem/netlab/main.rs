@@ -30,7 +30,8 @@ mod redis_load;
 mod sandbox;
 mod serve;
 mod shell;
-mod trips;
+mod sweep;
+mod sweep_report;
 #[path = "../membership/wait.rs"]
 mod wait;
 
@@ -106,8 +107,12 @@ enum LabCommand {
     Run(ladder::Args),
     /// Measure the actual loss, duplication, reordering and delay of a link.
     Gauge(gauge::Args),
-    /// Measure put and get latency on lossy links in round trips, compared with Redis over TCP.
-    Trips(trips::Args),
+    /// Measure latency and errors for lists of losses and delays, compared with Redis over TCP, and write a table,
+    /// JSON and a plot.
+    Sweep(sweep::Args),
+    /// The earlier name of `sweep`. By default, it writes to netem-results/trips.tsv.
+    #[command(hide = true)]
+    Trips(sweep::Args),
     #[command(hide = true)]
     Emulate { nodes: usize, seed: u64, control: PathBuf },
     #[command(hide = true)]
@@ -187,6 +192,7 @@ impl Arguments {
             LabCommand::Up(_)
             | LabCommand::Play { .. }
             | LabCommand::Run(_)
+            | LabCommand::Sweep(_)
             | LabCommand::Trips(_)
             | LabCommand::Gauge(_)
                 if !self.inside =>
@@ -196,7 +202,8 @@ impl Arguments {
             LabCommand::Up(up) => up.run(&dir, None).map(done),
             LabCommand::Play { file, up } => up.run(&dir, Some(&file)).map(done),
             LabCommand::Run(run) => run.run(&dir).map(done),
-            LabCommand::Trips(trips) => trips.run(&dir).map(done),
+            LabCommand::Sweep(sweep) => sweep.run(&dir, "sweep").map(done),
+            LabCommand::Trips(sweep) => sweep.run(&dir, "trips").map(done),
             LabCommand::Gauge(gauge) => gauge.run(&dir).map(done),
             LabCommand::Exec { node, program } => exec(&dir, &node, &program),
             LabCommand::Show => send_request(&dir, "show"),

@@ -216,3 +216,18 @@ fn address_change_under_load_fails_no_request() {
         })
     });
 }
+
+#[test]
+fn sweep_names_tcp_and_writes_its_files() {
+    if !can_create_lab() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let arguments = "sweep --what redis --losses 1 --rtt 10 --seconds 1 --rate 20 --storage memory --links emulator";
+    let output = netlab_output(dir.path(), &arguments.split(' ').collect::<Vec<_>>());
+    assert!(output.contains("| Redis SET and WAIT 1 (TCP "), "{output}");
+    let read = |name: &str| std::fs::read_to_string(dir.path().join("netem-results").join(name)).unwrap();
+    let report: serde_json::Value = serde_json::from_str(&read("sweep.json")).unwrap();
+    assert!(report["points"][0]["p50_ms"].as_f64().unwrap() >= 10.0, "{report}");
+    assert!(read("sweep.svg").contains("<polyline"));
+}
