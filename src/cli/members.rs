@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use dynamomini_client::Client;
-use dynamomini_common::meter::quantity::{latency, span};
+use dynamomini_common::meter::quantity::{bytes, latency, span};
 use dynamomini_model::types::NodeName;
+use dynamomini_wire::examine::{ExamineReply, ExamineRequest, LinkReport};
 use dynamomini_wire::gossip::{MemberState, MemberStatus, MembersReport};
 use dynamomini_wire::status::PeerStatus;
 use serde_json::{Value, json};
@@ -26,6 +27,8 @@ STATE   alive, suspect (has not answered recent probes; will be declared down un
 DATA    ownership state: joining (owns no data yet), active, leaving (handing its data over), or removed
 HEALTH  the health of the member's storage engine, or out-of-date if it is down and recorded as out of date
 RTT     the round-trip time between the queried node and the member
+LOSS    the share of the recent packets from the queried node to the member that were lost
+WINDOW  the congestion window: the bytes that the queried node may have in flight to the member
 CLOCK   how far the member's clock is ahead of (+) or behind (-) the other members' clocks
 GOSSIP  the member's gossip address, or \"never reached\" for an owner that gossip does not know
 
@@ -54,8 +57,11 @@ impl Args {
                 });
                 if changed {
                     let gap = if printed.is_some() && !context.output.is_json() { "\n" } else { "" };
-                    let object = object(&report, out_of_date.as_ref());
-                    context.output.print(&object, |_| format!("{gap}{}", text(&report, out_of_date.as_ref())))?;
+                    let links = links(client, &report.node).await;
+                    let object = object(&report, &links, out_of_date.as_ref());
+                    context
+                        .output
+                        .print(&object, |_| format!("{gap}{}", text(&report, &links, out_of_date.as_ref())))?;
                     printed = Some((report.members, out_of_date));
                 }
                 if !watch {
@@ -75,6 +81,17 @@ async fn out_of_date_member(client: &Client, report: &MembersReport) -> Option<N
     let status = client.status(&report.node).await;
     let status = status.inspect_err(|error| tracing::debug!(%error, "failed to get the node's status")).ok()?;
     status.peers.into_iter().find(PeerStatus::is_out_of_date).map(|peer| peer.name)
+}
+
+/// Returns a node's measurements of its links. They need an administrator's certificate, unlike the membership.
+async fn links(client: &Client, node: &NodeName) -> Vec<LinkReport> {
+    match client.examine(node, ExamineRequest::Details).await {
+        Ok(ExamineReply::Details(details)) => details.links,
+        reply => {
+            tracing::debug!(?reply, "failed to get the node's links");
+            Vec::new()
+        }
+    }
 }
 
 /// Returns whether the membership changed, ignoring fields that change constantly, such as round-trip times.
@@ -98,14 +115,20 @@ fn state_label(state: MemberState) -> &'static str {
     if state == MemberState::Failed { "down" } else { state.as_str() }
 }
 
-fn text(report: &MembersReport, out_of_date: Option<&NodeName>) -> String {
-    let head = ["MEMBER", "STATE", "SINCE", "DATA", "HEALTH", "RTT", "CLOCK", "ZONE", "VERSION", "QUIC", "GOSSIP"]
-        .map(str::to_owned);
+fn text(report: &MembersReport, links: &[LinkReport], out_of_date: Option<&NodeName>) -> String {
+    let head = [
+        "MEMBER", "STATE", "SINCE", "DATA", "HEALTH", "RTT", "LOSS", "WINDOW", "CLOCK", "ZONE", "VERSION", "QUIC",
+        "GOSSIP",
+    ]
+    .map(str::to_owned);
     let mut rows = vec![head.to_vec()];
     for member in &report.members {
         // Hide the last known measurements of a member that is not running, because they would make it look healthy.
         let is_running = !matches!(member.state, MemberState::Failed | MemberState::Left);
         let rtt = member.rtt_us.filter(|_| is_running).map_or_else(|| "-".to_owned(), latency);
+        let link = links.iter().find(|link| link.peer == member.name && is_running);
+        let loss = link.map_or_else(|| "-".to_owned(), |link| format!("{:.1}%", link.loss() * 100.0));
+        let window = link.map_or_else(|| "-".to_owned(), |link| bytes(link.window));
         let clock = member
             .clock_offset_ms
             .filter(|_| is_running)
@@ -124,6 +147,8 @@ fn text(report: &MembersReport, out_of_date: Option<&NodeName>) -> String {
             &member.ownership,
             health,
             &rtt,
+            &loss,
+            &window,
             &clock,
             &member.zone,
             if member.software.is_empty() { "-" } else { &member.software },
@@ -147,11 +172,12 @@ fn text(report: &MembersReport, out_of_date: Option<&NodeName>) -> String {
     text
 }
 
-fn object(report: &MembersReport, out_of_date: Option<&NodeName>) -> Value {
+fn object(report: &MembersReport, links: &[LinkReport], out_of_date: Option<&NodeName>) -> Value {
     let members: Vec<Value> = report
         .members
         .iter()
         .map(|member| {
+            let link = links.iter().find(|link| link.peer == member.name);
             json!({
                 "id": member.name.as_str(),
                 "state": member.state.as_str(),
@@ -167,6 +193,8 @@ fn object(report: &MembersReport, out_of_date: Option<&NodeName>) -> Value {
                 "version": member.software,
                 "protocol": member.protocol,
                 "rtt_us": member.rtt_us,
+                "loss": link.map(LinkReport::loss),
+                "window_bytes": link.map(|link| link.window),
                 "clock_offset_ms": member.clock_offset_ms,
                 "certificate_expires_s": member.certificate_expires_s,
                 "settings": format!("{:016x}", member.config),
@@ -220,10 +248,20 @@ mod tests {
     #[test]
     fn formats_members_as_text_and_json() {
         let report = report();
-        let text = text(&report, None);
-        assert!(text.contains("n1      alive  1m 1s  active  ok      1.23 ms  -5 ms  z     0.1.0"), "{text}");
-        assert!(text.contains("n2      down   1m 1s  active  -       -        -      z     0.1.0"), "{text}");
-        let object = object(&report, None);
+        let peer = report.members[0].name.clone();
+        let links =
+            [LinkReport { peer, rtt_us: 1, window: 49_152, loss_ppm: 125_000, loss_events: 9, since_loss_ms: None }];
+        let text = text(&report, &links, None);
+        assert!(
+            text.contains("n1      alive  1m 1s  active  ok      1.23 ms  12.5%  48.0 KiB  -5 ms  z     0.1.0"),
+            "{text}"
+        );
+        assert!(
+            text.contains("n2      down   1m 1s  active  -       -        -      -         -      z     0.1.0"),
+            "{text}"
+        );
+        let object = object(&report, &links, None);
+        assert_eq!(object["members"][0]["loss"], 0.125);
         assert_eq!(object["members"][1]["state"], "failed");
         assert_eq!(object["counters"]["probes"], 3);
     }
@@ -232,10 +270,10 @@ mod tests {
     fn marks_the_out_of_date_member() {
         let report = report();
         let member = Some(&report.members[1].name);
-        let text = text(&report, member);
+        let text = text(&report, &[], member);
         assert!(text.contains("n2      down   1m 1s  active  out-of-date"), "{text}");
         assert!(text.contains("n2 is out of date after a long absence"), "{text}");
-        let object = object(&report, member);
+        let object = object(&report, &[], member);
         assert_eq!(object["members"][0]["out_of_date"], false);
         assert_eq!(object["members"][1]["out_of_date"], true);
         assert_eq!(object["members"][1]["health"], "ok");

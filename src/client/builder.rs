@@ -42,6 +42,7 @@ pub struct ClientBuilder {
     cluster: Option<ClusterName>,
     location: Location,
     direct_reads: bool,
+    duplicate_packets: bool,
     hedging: Option<Hedging>,
     links: LinkSettings,
     transport: TransportSettings,
@@ -62,6 +63,7 @@ impl ClientBuilder {
             cluster: None,
             location: Location::default(),
             direct_reads: true,
+            duplicate_packets: true,
             hedging: Some(Hedging::default()),
             links: LinkSettings::default(),
             transport: TransportSettings::default(),
@@ -153,6 +155,14 @@ impl ClientBuilder {
         self
     }
 
+    /// Sets whether packets are sent twice on links with random loss, so that requests rarely wait for a retransmission.
+    /// This costs up to 512 KiB/s per connection. Defaults to `true`.
+    #[must_use]
+    pub fn duplicate_packets(mut self, duplicate_packets: bool) -> Self {
+        self.duplicate_packets = duplicate_packets;
+        self
+    }
+
     /// Sets when a slow request is also sent to a second node. `None` disables hedging, so requests to an unresponsive
     /// node wait until its connection is declared lost.
     #[must_use]
@@ -209,6 +219,7 @@ impl ClientBuilder {
             cluster,
             location,
             direct_reads,
+            duplicate_packets,
             hedging,
             links,
             transport,
@@ -225,6 +236,9 @@ impl ClientBuilder {
                 (bind(tls, transport, runtime.env())?, runtime.env().clone(), Some(runtime))
             }
         };
+        if !duplicate_packets {
+            endpoint.disable_packet_duplication();
+        }
 
         let scope = env.child();
         let client_id = env.rng("client-session").next_u64();

@@ -70,6 +70,8 @@ pub struct NodeConfig {
     pub hints_max: u64,
     /// The largest UDP payload that path MTU discovery tries, in bytes.
     pub mtu_max: u16,
+    /// Whether packets are sent twice on links with random loss.
+    pub duplicate_packets: bool,
     /// Gossip timing.
     pub gossip: GossipConfig,
     /// Logging options.
@@ -295,6 +297,7 @@ pub(crate) fn build(merged: &mut MergedSettings) -> Option<NodeConfig> {
         lanes: to_u32(merged.number("net.lanes")),
         hints_max: merged.number("storage.hints_max"),
         mtu_max: u16::try_from(merged.number("net.mtu_max")).ok()?,
+        duplicate_packets: merged.get("net.duplicate_packets").is_some_and(|found| found.value == Value::Bool(true)),
         gossip,
         log: LogConfig {
             level: merged.text("log.level")?.to_owned(),

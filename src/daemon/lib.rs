@@ -271,7 +271,11 @@ fn bind(env: &Env, config: &NodeConfig) -> anyhow::Result<Endpoint> {
         keys: keys::load_or_create(&config.data_dir, env)?,
         settings,
     };
-    Ok(Endpoint::bind(bind, env)?)
+    let endpoint = Endpoint::bind(bind, env)?;
+    if !config.duplicate_packets {
+        endpoint.disable_packet_duplication();
+    }
+    Ok(endpoint)
 }
 
 /// Warns about each namespace whose configured settings are ignored because the catalog holds different settings for

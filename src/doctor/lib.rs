@@ -11,6 +11,7 @@ mod finding;
 mod format;
 mod jobs;
 mod joins;
+mod loss;
 mod members;
 mod paths;
 mod quotas;
@@ -33,6 +34,7 @@ use dynamomini_model::types::NodeName;
 use dynamomini_placement::view::ClusterView;
 use dynamomini_wire::examine::NodeReport;
 pub use finding::{Finding, Severity};
+pub use loss::is_lossy;
 pub use paths::NEVER_HEARD_MS;
 pub use statuses::{partial_reports, sees_all_members};
 
@@ -145,6 +147,7 @@ fn examine(queries: &[QueryResult]) -> Vec<Finding> {
     let diagnosed: Vec<NodeName> = findings.iter().flat_map(|finding| finding.nodes.iter().cloned()).collect();
     findings.extend(members::flapping(queries, &diagnosed));
     findings.extend(paths::find(queries, &diagnosed));
+    findings.extend(loss::find(queries, &diagnosed));
     findings.extend(clocks::find(queries));
     findings.extend(certificates::find(queries));
     findings.extend(certificates::outdated_crls(queries));

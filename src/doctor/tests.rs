@@ -8,8 +8,8 @@ use dynamomini_placement::cluster_info::{ClusterInfo, MemberInfo};
 use dynamomini_placement::layout::Layout;
 use dynamomini_placement::view::ClusterView;
 use dynamomini_wire::examine::{
-    CertificateExpiry, ConnectFailure, DiskSpace, FailingJob, NodeDetails, NodeReport, OpenFiles, PeerReport,
-    QuotaUsage, RepairState, SiblingWarning, StorageState,
+    CertificateExpiry, ConnectFailure, DiskSpace, FailingJob, LinkReport, NodeDetails, NodeReport, OpenFiles,
+    PeerReport, QuotaUsage, RepairState, SiblingWarning, StorageState,
 };
 use dynamomini_wire::gc::GcReport;
 use dynamomini_wire::gossip::{MemberState, MemberStatus};
@@ -946,4 +946,46 @@ fn held_join_is_reported_once() {
     }));
     assert_eq!((finding.kind, &finding.nodes[..]), (Kind::JoinHeld, &[name("n4")][..]));
     assert!(finding.evidence.contains("too much") && finding.remedy.contains("cluster join n4"), "{finding:?}");
+}
+
+fn lossy_link(peer: &str) -> LinkReport {
+    LinkReport {
+        peer: name(peer),
+        rtt_us: 50_000,
+        window: 50_000,
+        loss_ppm: 120_000,
+        loss_events: 30,
+        since_loss_ms: Some(200),
+    }
+}
+
+#[test]
+fn lossy_links_are_named_with_their_direction() {
+    let cases: [(&[(usize, &str)], &str); 6] = [
+        (&[(1, "n1")], "the link from n2 to n1 loses packets"),
+        (&[(1, "n1"), (0, "n2")], "the link between n1 and n2 loses packets in both directions"),
+        (&[(2, "n1"), (2, "n2")], "the links from n3 lose packets"),
+        (&[(0, "n3"), (1, "n3")], "the links to n3 lose packets"),
+        (&[(0, "n3"), (2, "n2")], "the links of n3 lose packets"),
+        (&[(0, "n2"), (1, "n3"), (2, "n1")], "the links between 3 members lose packets"),
+    ];
+    for (links, summary) in cases {
+        let finding = only(examine_with(|queries| {
+            for (from, to) in links {
+                report(&mut queries[*from]).details.links.push(lossy_link(to));
+            }
+        }));
+        assert_eq!((finding.kind, finding.summary.as_str()), (Kind::PacketLoss, summary));
+        assert!(finding.evidence.contains("12% from"), "{finding:?}");
+    }
+}
+
+#[test]
+fn slight_single_or_past_loss_is_not_reported() {
+    let slight = LinkReport { loss_ppm: 10_000, ..lossy_link("n2") };
+    let single = LinkReport { loss_events: 1, ..lossy_link("n2") };
+    let past = LinkReport { since_loss_ms: Some(20_000), ..lossy_link("n2") };
+    for link in [slight, single, past] {
+        assert_eq!(examine_with(|queries| report(&mut queries[0]).details.links.push(link)), []);
+    }
 }

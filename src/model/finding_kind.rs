@@ -33,6 +33,8 @@ pub enum Kind {
     ClockSkew,
     /// Packets from one member to another are blocked.
     PortBlocked,
+    /// A link between members keeps losing packets.
+    PacketLoss,
     /// Replicas do not converge.
     ReplicasDiffer,
     /// Garbage collection is blocked: tombstones that are old enough to be removed remain in the store.
@@ -63,7 +65,7 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds, in reporting order.
-    pub const ALL: [Self; 29] = [
+    pub const ALL: [Self; 30] = [
         Self::SiteUnreachable,
         Self::NoQuorum,
         Self::MemberDown,
@@ -80,6 +82,7 @@ impl Kind {
         Self::RevocationList,
         Self::ClockSkew,
         Self::PortBlocked,
+        Self::PacketLoss,
         Self::ReplicasDiffer,
         Self::TombstonesBlocked,
         Self::MemberOutOfDate,
@@ -114,6 +117,7 @@ impl Kind {
             Self::RevocationList => "revocation_list",
             Self::ClockSkew => "clock_wrong",
             Self::PortBlocked => "port_blocked",
+            Self::PacketLoss => "packet_loss",
             Self::ReplicasDiffer => "replicas_differ",
             Self::TombstonesBlocked => "tombstones_blocked",
             Self::MemberOutOfDate => "member_out_of_date",

@@ -381,6 +381,14 @@ fn peers(base: &NodeHandles) -> Vec<Family> {
         }
     }
 
+    let mut loss = Family::new("dynamomini_peer_loss_ratio", "Share of the recent packets to a peer that were lost.");
+    let mut window = Family::new("dynamomini_peer_congestion_window_bytes", "Bytes that may be in flight to a peer.");
+    for link in base.peers.links(&view) {
+        let labels = [("peer", link.peer.as_str())];
+        loss = loss.with(labels, Value::Gauge(link.loss()));
+        window = window.with(labels, Value::Gauge(link.window as f64));
+    }
+
     let help = "Requests to a peer that are waiting for a response.";
     let mut pending = Family::new("dynamomini_peer_requests_pending", help);
     for (node, waiting) in base.peers.pending() {
@@ -388,7 +396,7 @@ fn peers(base: &NodeHandles) -> Vec<Family> {
         pending = pending.with([("peer", name.as_str())], Value::Gauge(to_u64(waiting) as f64));
     }
 
-    [up, rtt, pending].into_iter().filter(|family| !family.samples.is_empty()).collect()
+    [up, rtt, loss, window, pending].into_iter().filter(|family| !family.samples.is_empty()).collect()
 }
 
 /// Returns the membership metrics, or nothing if gossip does not respond.
@@ -501,7 +509,7 @@ fn per_peer(net: &NetCounters) -> impl Iterator<Item = Family> {
     [connections, lanes, queued].into_iter().filter(|family| !family.samples.is_empty())
 }
 
-fn net_counters(net: &NetCounters) -> [(&'static str, &'static str, &Counter); 15] {
+fn net_counters(net: &NetCounters) -> [(&'static str, &'static str, &Counter); 16] {
     [
         ("handshakes_ok", "Successful handshakes, inbound and outbound.", &net.handshakes_ok),
         ("refusals_logged", "Rejected peers that were logged.", &net.rejections_logged),
@@ -514,6 +522,7 @@ fn net_counters(net: &NetCounters) -> [(&'static str, &'static str, &Counter); 1
         ("frames_received", "Frames received.", &net.frames_received),
         ("sent_bytes", "Bytes of frames sent.", &net.bytes_sent),
         ("received_bytes", "Bytes of frames received.", &net.bytes_received),
+        ("duplicated_bytes", "Bytes of packets that were sent twice on lossy links.", &net.bytes_duplicated),
         ("batches_sent", "Batched writes of outgoing frames.", &net.batches_sent),
         ("lane_full_waits", "Times a sender waited because its lane was full.", &net.lane_full_waits),
         ("bulk_streams", "Streams for frames too large for a lane.", &net.bulk_streams),

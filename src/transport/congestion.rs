@@ -1,19 +1,15 @@
-//! Congestion control: Cubic, modified to ignore packet loss when the path shows no sign of congestion.
+//! Congestion control that tolerates random loss.
 //!
-//! A congested path queues packets before it drops them. Wireless and long-distance links also lose packets without
-//! queueing. Cubic would shrink its window on each such loss, and at 50 ms RTT and 3% loss would send only a handful of
-//! packets per round trip.
+//! Cubic shrinks its window on every loss, so at 50 ms RTT and 3% loss it would send only a handful of packets per round
+//! trip. The window is therefore derived from two signals that random loss does not affect:
 //!
-//! A loss is therefore hidden from Cubic if the path is *far* (has high latency), the RTT shows no queueing delay, and
-//! the loss rate is moderate. Persistent congestion and ECN marks are always reported to Cubic. In addition, the
-//! congestion window never shrinks below the initial window, unless the path suffers heavy loss or persistent
-//! congestion. A smaller window would wait for a delayed acknowledgement in every round trip.
+//! - **Delay.** A congested path queues packets before it drops them. On a *far* path, Cubic sees a loss only while the
+//!   RTT shows a queue. That shares a bottleneck fairly with TCP. Jitter and busy processes also raise the RTT, so Cubic
+//!   cannot lower the window below a floor.
+//! - **Delivery rate.** [`crate::capacity`] caps the window at what the path delivers. It handles the paths that cannot
+//!   carry the floor, and those that drop packets without queueing them.
 //!
-//! A slow link cannot hold the initial window, which would overflow its queue each time that the loss rate has recovered.
-//! After heavy loss behind a long queue, this *floor* therefore drops to a few packets. It rises again only while the
-//! queue is short.
-//!
-//! Retransmission is unaffected and remains QUIC's responsibility.
+//! Persistent congestion and ECN marks are always reported to Cubic. Retransmission remains QUIC's responsibility.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -22,32 +18,24 @@ use std::time::{Duration, Instant};
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, Cubic, CubicConfig};
 use quinn_proto::RttEstimator;
 
+use crate::capacity::{Capacity, PathState};
 use crate::limits;
-use crate::policer::Policer;
 
 /// The path is considered to be queueing packets if `rtt > min + min / QUEUE_DIVISOR + QUEUE_SLACK`, where `min` is the
 /// minimum smoothed RTT.
 const QUEUE_DIVISOR: u32 = 4;
 /// Allowance for processing and scheduling delays, which increase the RTT without a queue.
 const QUEUE_SLACK: Duration = Duration::from_millis(5);
-/// The queueing delay from which a queue counts as long.
-const LONG_QUEUE: Duration = Duration::from_millis(15);
-/// The floor of the window after a queue has overflowed, in packets. Fewer would leave most losses to a timeout.
-const SLOW_FLOOR_PACKETS: u64 = 6;
-/// The floor rises by one byte for this many acknowledged bytes.
-const FLOOR_GROWTH_DIVISOR: u64 = 8;
+/// A queue is long if it is within this fraction of the longest recent one.
+const LONG_QUEUE_DIVISOR: u32 = 5;
+/// The smallest window of a path that delivers anything, in packets. Fewer would leave most losses to a timeout.
+const WINDOW_PACKETS_MIN: u64 = 6;
 /// A path whose RTT is at least this long counts as far. On shorter paths, every loss is reported to Cubic. Such a loss
 /// costs little throughput, because the window grows back quickly.
 const FAR_RTT: Duration = Duration::from_millis(5);
 /// The length of one RTT measurement period. Paths change, so the minimum RTT is taken over only the current and the
 /// previous period.
 const PERIOD: Duration = Duration::from_secs(10);
-/// The highest loss rate at which losses can be hidden from Cubic, in lost bytes per thousand bytes sent. Losses are
-/// hidden only if there is no sign of queueing.
-const LOST_MAX: u64 = 100;
-/// The approximate number of recent bytes over which the loss rate is measured. When the counts of acknowledged and
-/// lost bytes add up to more than this, both are halved.
-const LOSS_WINDOW: u64 = 256 * 1_024;
 
 /// Returns whether a connection's path has high latency. This uses the minimum RTT, because most RTT samples are too
 /// high when the process at either end is busy.
@@ -57,19 +45,21 @@ pub(crate) fn is_far(connection: &quinn::Connection) -> bool {
     if connection.rtt() < FAR_RTT {
         return false;
     }
-    let path = connection.congestion_state().into_any().downcast::<LossTolerant>();
-    path.is_ok_and(|path| path.stats.min_rtt().is_some_and(|rtt| rtt >= FAR_RTT))
+    controller(connection).is_some_and(|path| path.delay.min_rtt().is_some_and(|rtt| rtt >= FAR_RTT))
 }
 
 /// Returns the number of bytes that the peer has acknowledged on the connection's current path.
 pub(crate) fn acked_bytes(connection: &quinn::Connection) -> u64 {
-    connection.congestion_state().into_any().downcast::<LossTolerant>().map_or(0, |path| path.stats.acked_total)
+    controller(connection).map_or(0, |path| path.acked_bytes)
 }
 
-/// Returns whether the connection's current path has recently lost more than about one percent of the bytes.
-pub(crate) fn loses_packets(connection: &quinn::Connection) -> bool {
-    let path = connection.congestion_state().into_any().downcast::<LossTolerant>();
-    path.is_ok_and(|path| path.stats.lost * 100 > path.stats.acked)
+/// Checks whether the connection's path has a queue, or has turned out to deliver less than the window allows.
+pub(crate) fn is_congested(connection: &quinn::Connection) -> bool {
+    controller(connection).is_some_and(|path| path.delay.has_queue || path.ceiling() < path.floor())
+}
+
+fn controller(connection: &quinn::Connection) -> Option<Box<LossTolerant>> {
+    connection.congestion_state().into_any().downcast().ok()
 }
 
 /// Creates the congestion controllers of one endpoint.
@@ -86,130 +76,133 @@ impl Default for LossTolerantConfig {
 
 impl ControllerFactory for LossTolerantConfig {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
-        let cubic = Cubic::new(self.0.clone(), now, current_mtu);
-        Box::new(LossTolerant { cubic, stats: PathStats::new(now), policer: Policer::new(now), mtu: current_mtu })
+        Box::new(LossTolerant::new(self.0.clone(), now, current_mtu))
     }
 }
 
-/// RTT and loss measurements of a path.
+/// The RTT measurements of a path.
 #[derive(Debug, Clone)]
-struct PathStats {
+struct Delay {
     /// Minimum smoothed RTT in the current and the previous period.
     min_smoothed: [Duration; 2],
     /// Like `min_smoothed`, but also includes the RTTs of individual packets. A busy process delays most packets, but
     /// the fastest packet still shows the real latency of the path.
     min_rtt: [Duration; 2],
+    /// Maximum smoothed RTT in the current and the previous period.
+    max_smoothed: [Duration; 2],
     period_start: Instant,
+    /// The packets of this period that belonged to a bulk transfer, minus the other packets.
+    bulk_surplus: i64,
     is_far: bool,
     /// Whether the RTT at the last acknowledgement indicated queueing.
     has_queue: bool,
-    has_long_queue: bool,
-    /// The limit on the floor of the window, which is low after a queue has overflowed.
-    floor_max: u64,
-    /// Whether persistent congestion was reported and nothing has been acknowledged since.
-    has_persistent_congestion: bool,
-    acked: u64,
-    lost: u64,
-    /// Like `acked`, but never halved.
-    acked_total: u64,
+    is_queue_long: bool,
 }
 
-impl PathStats {
+impl Delay {
     fn new(now: Instant) -> Self {
         Self {
             min_smoothed: [Duration::MAX; 2],
             min_rtt: [Duration::MAX; 2],
+            max_smoothed: [Duration::ZERO; 2],
             period_start: now,
+            bulk_surplus: 0,
             is_far: false,
             has_queue: false,
-            has_long_queue: false,
-            floor_max: u64::MAX,
-            has_persistent_congestion: false,
-            acked: 0,
-            lost: 0,
-            acked_total: 0,
+            is_queue_long: false,
         }
     }
 
-    /// Records an acknowledgement of `bytes` bytes that were sent at `sent`. `rtt` is the smoothed RTT.
-    fn on_ack(&mut self, now: Instant, sent: Instant, rtt: Duration, bytes: u64) {
+    /// Records the acknowledgement of a packet that was sent at `sent`. `rtt` is the smoothed RTT.
+    fn on_ack(&mut self, now: Instant, sent: Instant, rtt: Duration, is_bulk: bool) {
         let age = now.saturating_duration_since(self.period_start);
         if age > PERIOD {
             // If no acknowledgement arrived for a whole period, the earlier minimum is stale and is discarded.
-            let previous = |periods: [Duration; 2]| if age > 2 * PERIOD { Duration::MAX } else { periods[0] };
-            self.min_smoothed = [Duration::MAX, previous(self.min_smoothed)];
+            let is_stale = age > 2 * PERIOD;
+            let previous = |periods: [Duration; 2]| if is_stale { Duration::MAX } else { periods[0] };
+            // A bulk transfer keeps the queue filled. If it accepted that delay as the path's own, it would stop backing
+            // off, and would starve the flows that do.
+            if is_stale || self.bulk_surplus <= 0 {
+                self.min_smoothed = [Duration::MAX, previous(self.min_smoothed)];
+            }
             self.min_rtt = [Duration::MAX, previous(self.min_rtt)];
+            self.max_smoothed = [Duration::ZERO, self.max_smoothed[0]];
             self.period_start = now;
+            self.bulk_surplus = 0;
         }
 
+        self.bulk_surplus += if is_bulk { 1 } else { -1 };
         self.min_smoothed[0] = self.min_smoothed[0].min(rtt);
         self.min_rtt[0] = self.min_rtt[0].min(rtt).min(now.saturating_duration_since(sent));
         let min_smoothed = self.min_smoothed[0].min(self.min_smoothed[1]);
-
         self.is_far = rtt >= FAR_RTT;
         self.has_queue = rtt > min_smoothed + min_smoothed / QUEUE_DIVISOR + QUEUE_SLACK;
-        self.has_long_queue = self.has_queue && rtt > min_smoothed + LONG_QUEUE;
-        if !self.has_long_queue {
-            self.floor_max = self.floor_max.saturating_add(bytes / FLOOR_GROWTH_DIVISOR);
-        }
-        self.has_persistent_congestion = false;
-        self.acked_total += bytes;
-        self.record_bytes(bytes, 0);
+
+        self.max_smoothed[0] = self.max_smoothed[0].max(rtt);
+        let max_smoothed = self.max_smoothed[0].max(self.max_smoothed[1]);
+        let longest_queue = max_smoothed.saturating_sub(min_smoothed);
+        self.is_queue_long = self.has_queue && rtt + longest_queue / LONG_QUEUE_DIVISOR > max_smoothed;
     }
 
     /// Returns the recent minimum RTT, or `None` before the first sample.
     fn min_rtt(&self) -> Option<Duration> {
         self.min_rtt.into_iter().min().filter(|rtt| *rtt < Duration::MAX)
     }
-
-    fn record_bytes(&mut self, acked: u64, lost: u64) {
-        (self.acked, self.lost) = (self.acked + acked, self.lost + lost);
-        if self.acked + self.lost > LOSS_WINDOW {
-            (self.acked, self.lost) = (self.acked / 2, self.lost / 2);
-        }
-    }
-
-    /// Returns whether a loss on this path should be treated as unrelated to congestion.
-    fn is_random_loss(&self) -> bool {
-        self.is_far && !self.has_queue && !self.is_lossy()
-    }
-
-    fn is_lossy(&self) -> bool {
-        self.lost * 1_000 > (self.acked + self.lost) * LOST_MAX
-    }
-
-    /// Returns the lower bound of the congestion window. Except on a slow link, it holds more packets than the peer may
-    /// leave unacknowledged.
-    fn window_min(&self, mtu: u16) -> u64 {
-        if self.has_persistent_congestion || self.is_lossy() {
-            return 0;
-        }
-        limits::INITIAL_WINDOW.max(u64::from(limits::ACK_EVERY + 2) * u64::from(mtu)).min(self.floor_max)
-    }
 }
 
-/// The loss-tolerant congestion controller of one path.
+/// The congestion controller of one path.
 #[derive(Debug, Clone)]
 struct LossTolerant {
     cubic: Cubic,
-    stats: PathStats,
-    policer: Policer,
+    delay: Delay,
+    capacity: Capacity,
     mtu: u16,
+    acked_bytes: u64,
+    /// Whether persistent congestion was reported and nothing has been acknowledged since.
+    has_persistent_congestion: bool,
 }
 
 impl LossTolerant {
-    /// Returns the upper bound of the congestion window. The bound is at least two packets: a window smaller than a
-    /// packet would block all sending, and no acknowledgement would ever arrive to enlarge the window.
+    fn new(config: Arc<CubicConfig>, now: Instant, mtu: u16) -> Self {
+        Self {
+            cubic: Cubic::new(config, now, mtu),
+            delay: Delay::new(now),
+            capacity: Capacity::new(),
+            mtu,
+            acked_bytes: 0,
+            has_persistent_congestion: false,
+        }
+    }
+
+    /// Returns the lower bound of Cubic's window. It holds more packets than the peer may leave unacknowledged, because a
+    /// smaller window would wait for a delayed acknowledgement in every round trip.
+    fn floor(&self) -> u64 {
+        if self.has_persistent_congestion {
+            return 0;
+        }
+        limits::INITIAL_WINDOW.max(u64::from(limits::ACK_EVERY + 2) * u64::from(self.mtu))
+    }
+
+    /// Returns the upper bound of the window, which takes precedence over the floor.
     fn ceiling(&self) -> u64 {
-        self.policer.ceiling().max(2 * u64::from(self.mtu))
+        self.capacity.ceiling().max(WINDOW_PACKETS_MIN * u64::from(self.mtu))
+    }
+
+    /// Records an acknowledged packet. `rtt` is the smoothed RTT.
+    fn measure(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: Duration) {
+        self.has_persistent_congestion = false;
+        self.acked_bytes += bytes;
+        self.delay.on_ack(now, sent, rtt, !app_limited && self.window() > self.floor());
+        let Delay { has_queue, is_queue_long, .. } = self.delay;
+        let path = PathState { rtt, mtu: self.mtu, is_window_full: !app_limited, has_queue, is_queue_long };
+        self.capacity.on_ack(now, sent, bytes, path);
     }
 }
 
 impl Controller for LossTolerant {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
-        self.stats.on_ack(now, sent, rtt.get(), bytes);
-        self.policer.on_ack(now, rtt.get(), bytes, !app_limited && self.stats.is_far && !self.stats.has_queue);
-        // When Cubic's window has reached `ceiling`, the sender uses only part of that window, so acknowledgements do
+        self.measure(now, sent, bytes, app_limited, rtt.get());
+        // When Cubic's window has reached the ceiling, the sender uses only part of that window, so acknowledgements do
         // not show that the path has spare capacity. Report them as application-limited, so that Cubic does not grow
         // its window.
         let is_capped = self.cubic.window() >= self.ceiling();
@@ -217,14 +210,14 @@ impl Controller for LossTolerant {
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
-        self.stats.record_bytes(0, lost_bytes);
-        if self.stats.has_long_queue && self.stats.is_lossy() {
-            self.stats.floor_max = SLOW_FLOOR_PACKETS * u64::from(self.mtu);
+        if is_persistent {
+            self.has_persistent_congestion = true;
+            self.capacity.on_outage();
+        } else {
+            self.capacity.on_loss(sent, lost_bytes);
         }
-        self.policer.on_loss(sent, lost_bytes);
-        self.stats.has_persistent_congestion |= is_persistent;
         // An event without lost bytes is an ECN mark: a router reports that its queue is growing.
-        if is_persistent || lost_bytes == 0 || !self.stats.is_random_loss() {
+        if is_persistent || lost_bytes == 0 || !self.delay.is_far || self.delay.has_queue {
             self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);
         }
     }
@@ -235,7 +228,7 @@ impl Controller for LossTolerant {
     }
 
     fn window(&self) -> u64 {
-        self.cubic.window().max(self.stats.window_min(self.mtu)).min(self.ceiling())
+        self.cubic.window().max(self.floor()).min(self.ceiling())
     }
 
     fn metrics(&self) -> ControllerMetrics {
@@ -266,14 +259,13 @@ mod tests {
 
     /// Simulates the acknowledgement of a packet that was sent one round trip ago.
     fn on_ack(path: &mut LossTolerant, now: Instant, rtt: Duration) {
-        path.stats.on_ack(now, now.checked_sub(rtt).unwrap(), rtt, PACKET);
+        path.measure(now, now.checked_sub(rtt).unwrap(), PACKET, true, rtt);
     }
 
     /// Returns a controller that has seen one acknowledgement per millisecond for a second, and the current time.
     fn path(rtt: Duration) -> (LossTolerant, Instant) {
         let mut now = tokio::time::Instant::now().into_std();
-        let cubic = Cubic::new(LossTolerantConfig::default().0, now, 1_200);
-        let mut path = LossTolerant { cubic, stats: PathStats::new(now), policer: Policer::new(now), mtu: 1_200 };
+        let mut path = LossTolerant::new(LossTolerantConfig::default().0, now, 1_200);
         for _ in 0..1_000 {
             now += MS;
             on_ack(&mut path, now, rtt);
@@ -313,14 +305,11 @@ mod tests {
         assert_eq!(after_loss(&mut full, now), limits::INITIAL_WINDOW);
         assert!(full.cubic.window() < limits::INITIAL_WINDOW, "the loss was hidden from Cubic");
         on_ack(&mut full, now, 60 * MS);
-        assert!(full.stats.is_random_loss(), "the queue is gone");
+        assert!(!full.delay.has_queue, "the queue is gone");
     }
 
     #[test]
-    fn heavy_loss_persistent_congestion_and_ecn_reach_cubic() {
-        let (mut lossy, now) = path(50 * MS);
-        let lost = (1..200).find(|_| after_loss(&mut lossy, now) < limits::INITIAL_WINDOW);
-        assert!(lost.is_some_and(|lost| lost > 5), "the window must shrink only after heavy loss: {lost:?}");
+    fn persistent_congestion_and_ecn_reach_cubic() {
         let (mut silent, now) = path(50 * MS);
         silent.on_congestion_event(now, now, true, PACKET);
         assert_eq!(silent.window(), 2 * PACKET);
@@ -332,60 +321,45 @@ mod tests {
     }
 
     #[test]
-    fn floor_stays_low_while_an_overflowed_queue_is_long() {
-        let (mut slow, mut now) = path(10 * MS);
-        on_ack(&mut slow, now, 60 * MS);
-        while !slow.stats.is_lossy() {
-            now += MS;
-            after_loss(&mut slow, now);
-        }
-        for _ in 0..1_000 {
-            on_ack(&mut slow, now, 60 * MS);
-        }
-        assert_eq!(slow.window(), SLOW_FLOOR_PACKETS * PACKET);
-        for _ in 0..1_000 {
-            on_ack(&mut slow, now, 10 * MS);
-        }
-        assert_eq!(slow.window(), limits::INITIAL_WINDOW);
-    }
-
-    #[test]
-    fn ceiling_is_at_least_two_packets() {
-        let (mut policed, mut now) = path(50 * MS);
+    fn window_holds_six_packets_after_an_overflow() {
+        let (mut policed, now) = path(50 * MS);
         policed.on_mtu_update(9_000);
-        while policed.policer.ceiling() == u64::MAX {
-            now += 50 * MS;
-            policed.policer.on_loss(now, 9_000);
-            policed.policer.on_ack(now, 50 * MS, PACKET, true);
+        for round in 1..200 {
+            let now = now + 50 * MS * round;
+            policed.measure(now, now, PACKET, false, 50 * MS);
+            policed.on_congestion_event(now, now, false, PACKET);
+            if policed.capacity.ceiling() < 9_000 {
+                break;
+            }
         }
-        assert!(policed.policer.ceiling() < 9_000);
-        assert_eq!(policed.window(), 18_000);
+        assert!(policed.capacity.ceiling() < 9_000);
+        assert_eq!(policed.window(), 54_000);
     }
 
     #[test]
     fn rtt_increase_is_learned_after_two_periods() {
         let (mut moved, now) = path(MS);
         on_ack(&mut moved, now, 50 * MS);
-        assert!(moved.stats.has_queue, "the longer RTT looks like queueing at first");
+        assert!(moved.delay.has_queue, "the longer RTT looks like queueing at first");
         assert_eq!(after_loss(&mut moved, now), limits::INITIAL_WINDOW);
         on_ack(&mut moved, now + PERIOD + MS, 50 * MS);
         on_ack(&mut moved, now + 2 * PERIOD + 2 * MS, 50 * MS);
-        assert!(!moved.stats.has_queue);
+        assert!(!moved.delay.has_queue);
     }
 
     #[test]
     fn min_rtt_expires_after_two_periods() {
         let (mut path, now) = path(50 * MS);
-        assert_eq!(path.stats.min_rtt(), Some(50 * MS));
-        path.stats.on_ack(now, now.checked_sub(MS).unwrap(), 50 * MS, PACKET);
-        assert_eq!(path.stats.min_rtt(), Some(MS), "one fast packet must lower the minimum RTT");
+        assert_eq!(path.delay.min_rtt(), Some(50 * MS));
+        path.delay.on_ack(now, now.checked_sub(MS).unwrap(), 50 * MS, false);
+        assert_eq!(path.delay.min_rtt(), Some(MS), "one fast packet must lower the minimum RTT");
         on_ack(&mut path, now + PERIOD, 50 * MS);
-        assert_eq!(path.stats.min_rtt(), Some(MS));
+        assert_eq!(path.delay.min_rtt(), Some(MS));
         on_ack(&mut path, now + 2 * PERIOD + MS, 50 * MS);
-        assert_eq!(path.stats.min_rtt(), Some(50 * MS));
+        assert_eq!(path.delay.min_rtt(), Some(50 * MS));
 
         on_ack(&mut path, now + 2 * PERIOD + 2 * MS, MS);
         on_ack(&mut path, now + 5 * PERIOD, 50 * MS);
-        assert_eq!(path.stats.min_rtt(), Some(50 * MS), "samples from before the silence are discarded");
+        assert_eq!(path.delay.min_rtt(), Some(50 * MS), "samples from before the silence are discarded");
     }
 }

@@ -450,7 +450,7 @@ impl Connection {
             self.0.env.spawn("net/lane-writer", async move {
                 // The write timeout is long because a busy peer may stop reading for a while. Requests have their own
                 // deadlines, and QUIC reports when the peer is gone.
-                match writer_lane.write(send, limits::DEADLINE_MAX).await {
+                match writer_lane.write(send, &writer.peer, limits::DEADLINE_MAX).await {
                     Ok(()) => {}
                     // The peer has stopped reading, but still answers the requests that it has read.
                     Err(WriteFailed::Stream(WriteError::Stopped(_))) => writer.drain().await,
@@ -487,11 +487,6 @@ impl Connection {
     /// process is running, and that packets pass in both directions.
     pub(crate) fn activity(&self) -> u64 {
         congestion::acked_bytes(&self.0.shared.quic) + self.0.shared.reply_parts.load(Ordering::Relaxed)
-    }
-
-    /// See [`congestion::loses_packets`].
-    pub(crate) fn loses_packets(&self) -> bool {
-        congestion::loses_packets(&self.0.shared.quic)
     }
 
     /// Returns the reason why the connection no longer accepts requests, or `None` if it still does.

@@ -85,6 +85,8 @@ pub struct NetCounters {
     pub bytes_sent: Counter,
     /// Bytes of frames read.
     pub bytes_received: Counter,
+    /// Bytes of packets that were sent a second time because their path is lossy.
+    pub bytes_duplicated: Counter,
     /// Batched writes to lanes.
     pub batches_sent: Counter,
     /// Times a sender waited because its lane was full.

@@ -18,6 +18,7 @@ use crate::chain::ChainLink;
 use crate::connection::{Connection, ConnectionParts, ConnectionShared};
 use crate::counters::{HandshakeFailure, NetCounters};
 use crate::duplex::{Duplex, Offers};
+use crate::duplication::{Allowances, DuplicatingSocket};
 use crate::error::{CloseCode, NetError, connection_lost, handshake_failure};
 use crate::established::{Authenticator, Established, Rejection};
 use crate::identity::Certificate;
@@ -149,7 +150,10 @@ impl Endpoint {
 
         let scope = env.child();
         let runtime: Arc<dyn Runtime> = Arc::new(EnvRuntime(scope.child()));
-        let socket = open(socket, &*runtime)?;
+        let counters = Arc::new(NetCounters::default());
+        let allowances = Arc::new(Allowances::default());
+        let inner = open(socket, &*runtime)?;
+        let socket = Arc::new(DuplicatingSocket { inner, allowances: allowances.clone(), counters: counters.clone() });
         let endpoint = quinn::Endpoint::new_with_abstract_socket(quic.endpoint.clone(), None, socket, runtime)
             .map_err(|source| BindError::Socket { address: "given socket".to_owned(), source })?;
 
@@ -165,8 +169,7 @@ impl Endpoint {
 
         let trust = Trust::new(material, inputs.provider.clone(), &scope);
         scope.job("certificate_expiry", trust.clone().enforce_expiry());
-        let counters = Arc::new(NetCounters::default());
-        let authenticator = Authenticator { trust, counters: counters.clone() };
+        let authenticator = Authenticator { trust, counters: counters.clone(), allowances };
 
         let offers = Arc::new(Offers::new(env));
         let (outgoing, to_serve) = mpsc::channel(limits::HANDSHAKES_MAX);
@@ -191,6 +194,11 @@ impl Endpoint {
             serving: scope.child(),
             env: scope,
         })))
+    }
+
+    /// Keeps the endpoint from sending packets twice on lossy paths.
+    pub fn disable_packet_duplication(&self) {
+        self.0.authenticator.allowances.disable();
     }
 
     /// Starts accepting connections and passing their requests to `handler`. Only the first call has an effect.
@@ -348,7 +356,11 @@ impl Endpoint {
     /// # Errors
     /// Fails if the socket cannot be used, in which case the old one remains in use.
     pub fn rebind(&self, socket: UdpSocket) -> io::Result<()> {
-        self.0.quic.rebind(socket)
+        self.0.quic.rebind_abstract(Arc::new(DuplicatingSocket {
+            inner: EnvRuntime(self.0.env.clone()).wrap_udp_socket(socket)?,
+            allowances: self.0.authenticator.allowances.clone(),
+            counters: self.0.counters.clone(),
+        }))
     }
 
     /// Returns the local address of the socket.

@@ -6,6 +6,7 @@ use rustls::pki_types::CertificateDer;
 use tokio::time::Instant;
 
 use crate::counters::{HandshakeFailure, NetCounters};
+use crate::duplication::Allowances;
 use crate::error::CloseCode;
 use crate::identity::Identity;
 use crate::peer::Peer;
@@ -39,6 +40,7 @@ pub(super) struct Rejection {
 pub(crate) struct Authenticator {
     pub(super) trust: Arc<Trust>,
     pub(super) counters: Arc<NetCounters>,
+    pub(super) allowances: Arc<Allowances>,
 }
 
 impl Authenticator {
@@ -72,7 +74,7 @@ impl Authenticator {
     fn authenticate(&self, quic: &quinn::Connection) -> Result<(Arc<Peer>, Monitor), Rejection> {
         let chain = quic.peer_identity().and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
         let chain = chain.unwrap_or_default();
-        let peer = Peer::new(quic, &chain);
+        let peer = Peer::new(quic, &chain, self.allowances.clone());
         let peer = peer.map_err(|error| Rejection { kind: HandshakeFailure::Role, message: error.to_string() })?;
         let peer = Arc::new(peer);
 

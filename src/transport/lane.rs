@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 use crate::connection_registry::LaneStats;
 use crate::counters::NetCounters;
 use crate::limits;
+use crate::peer::Peer;
 
 /// The lane is closed and accepts no more frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -141,8 +142,13 @@ impl Lane {
 
     /// Writes batches to the stream until the lane is closed and drained, then waits up to `write_timeout` for the peer
     /// to acknowledge all data.
-    pub(crate) async fn write(&self, mut stream: SendStream, write_timeout: Duration) -> Result<(), WriteFailed> {
-        let result = self.write_batches(&mut stream, write_timeout).await;
+    pub(crate) async fn write(
+        &self,
+        mut stream: SendStream,
+        peer: &Peer,
+        write_timeout: Duration,
+    ) -> Result<(), WriteFailed> {
+        let result = self.write_batches(&mut stream, peer, write_timeout).await;
         if result.is_err() {
             self.close();
             return result;
@@ -155,7 +161,12 @@ impl Lane {
         Ok(())
     }
 
-    async fn write_batches(&self, stream: &mut SendStream, write_timeout: Duration) -> Result<(), WriteFailed> {
+    async fn write_batches(
+        &self,
+        stream: &mut SendStream,
+        peer: &Peer,
+        write_timeout: Duration,
+    ) -> Result<(), WriteFailed> {
         let mut is_busy = false;
         while let Some((batch, frames)) = self.take_batch() {
             if batch.is_empty() {
@@ -169,6 +180,7 @@ impl Lane {
             }
             is_busy = frames > 1;
 
+            peer.update_loss();
             self.counters.batches_sent.increment();
             self.counters.bytes_sent.count(batch.len());
             write_chunk(stream, batch, write_timeout).await?;

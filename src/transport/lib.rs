@@ -47,20 +47,22 @@ pub mod trust;
 mod udp;
 
 mod bulk;
+mod capacity;
 mod chain;
 mod compression;
 mod congestion;
 #[doc(hidden)]
 pub mod crl;
 mod duplex;
+mod duplication;
 mod established;
 mod frame;
 mod keepalive;
 mod lane;
+mod loss;
 #[doc(hidden)]
 pub mod pem;
 mod pending;
-mod policer;
 mod record_key;
 mod reply;
 mod transit;
@@ -98,6 +100,7 @@ pub use self::{
     grants::{Grants, Permission},
     identity::Identity,
     link::{Link, LinkState},
+    loss::PathReport,
     peer::{ConnectionNumber, Peer},
     pool::Pool,
     reply::Responder,

@@ -25,6 +25,7 @@ use crate::connection::Connection;
 use crate::duplex::Offer;
 use crate::endpoint::{Endpoint, Expect};
 use crate::error::NetError;
+use crate::loss::PathReport;
 use crate::tls::FIRST_PROTOCOL;
 
 const LOG_TARGET: &str = "dynamomini::net::link";
@@ -318,9 +319,12 @@ impl Link {
         }
     }
 
-    /// Returns whether the link is up and [loses packets](Connection::loses_packets).
-    pub fn loses_packets(&self) -> bool {
-        matches!(&*self.0.core.phase.lock(), Phase::Up(connection) if connection.loses_packets())
+    /// Returns the measurements of the path to the peer if the link is up.
+    pub fn path(&self) -> Option<PathReport> {
+        match &*self.0.core.phase.lock() {
+            Phase::Up(connection) => Some(connection.peer().path()),
+            _ => None,
+        }
     }
 
     /// Returns whether the link is up and connected to `address`.

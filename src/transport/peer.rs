@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use rustls::pki_types::CertificateDer;
 
+use crate::duplication::Allowances;
 use crate::identity::{Certificate, Identity, IdentityError, KeyHash};
+use crate::loss::{LossMonitor, PathReport};
 use crate::tls::FIRST_PROTOCOL;
 use crate::trust::{Distrust, Verdict};
 use crate::{error, identity, tls};
@@ -26,11 +28,16 @@ pub struct Peer {
     protocol: u8,
     is_duplex: bool,
     quic: quinn::Connection,
+    loss: LossMonitor,
 }
 
 impl Peer {
     /// Reads the peer's identity from its certificate chain, and the negotiated protocol from the connection.
-    pub(crate) fn new(quic: &quinn::Connection, chain: &[CertificateDer<'_>]) -> Result<Self, IdentityError> {
+    pub(crate) fn new(
+        quic: &quinn::Connection,
+        chain: &[CertificateDer<'_>],
+        allowances: Arc<Allowances>,
+    ) -> Result<Self, IdentityError> {
         let leaf = chain.first().ok_or(IdentityError::NoRole)?;
         let certificate = Certificate::parse(leaf)?;
         let label = format!("{} at {}", certificate.identity, quic.remote_address()).into();
@@ -44,6 +51,7 @@ impl Peer {
             protocol,
             is_duplex,
             quic: quic.clone(),
+            loss: LossMonitor::new(allowances),
         })
     }
 
@@ -105,6 +113,16 @@ impl Peer {
     /// Returns connection and path statistics, such as lost packets, congestion events, bytes and the current MTU.
     pub fn stats(&self) -> quinn::ConnectionStats {
         self.quic.stats()
+    }
+
+    /// Returns the measurements of the path to the peer.
+    pub(crate) fn path(&self) -> PathReport {
+        self.loss.report(&self.quic)
+    }
+
+    /// See [`LossMonitor::update`].
+    pub(crate) fn update_loss(&self) {
+        self.loss.update(&self.quic);
     }
 
     /// Returns the congestion window, which is the number of bytes that the path carries at once.

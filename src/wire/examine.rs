@@ -111,6 +111,32 @@ pub struct NodeDetails {
     /// optional field too.
     #[serde(skip)]
     pub cache_keys_in_shortage: Option<u64>,
+    /// The links to the peers that the node is connected to. This is an optional field too.
+    #[serde(skip)]
+    pub links: Vec<LinkReport>,
+}
+
+/// A node's measurements of its link to a peer. Loss is measured for the packets that the node sends.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LinkReport {
+    pub peer: NodeName,
+    /// The smoothed round-trip time, in microseconds.
+    pub rtt_us: u64,
+    /// The congestion window, in bytes.
+    pub window: u64,
+    /// The share of recent packets that were lost, in parts per million.
+    pub loss_ppm: u32,
+    /// The number of recent occasions on which packets were found to be lost. An outage is one occasion.
+    pub loss_events: u32,
+    /// The time since the last loss, or `None` if no packet has been lost.
+    pub since_loss_ms: Option<u64>,
+}
+
+impl LinkReport {
+    /// Returns the share of recent packets that were lost, from 0 to 1.
+    pub fn loss(&self) -> f64 {
+        f64::from(self.loss_ppm) / 1e6
+    }
 }
 
 /// The quota of a namespace, and one node's estimate of its usage.

@@ -88,7 +88,7 @@ async fn status_page_renders_in_a_browser() {
 
     let page = String::from_utf8(output(browser).await.stdout).unwrap();
     assert!(!page.contains("is not responding"), "{page}");
-    for cell in ["data-label=\"Member\">n1<", "data-label=\"Namespace\">default<"] {
+    for cell in ["data-label=\"Member\">n1<", "data-label=\"Namespace\">default<", "data-label=\"To n2\""] {
         assert!(page.contains(cell), "{cell} is not in {page}");
     }
 }

@@ -94,6 +94,8 @@ pub(crate) struct Setup {
     pub(crate) partitions: Option<Partitions>,
     /// Overrides the short timeouts of connections.
     pub(crate) transport: Option<TransportSettings>,
+    /// Overrides the short timeout of a request to one replica.
+    pub(crate) replica_timeout: Option<Duration>,
     /// Overrides R and W.
     pub(crate) level: Option<Consistency>,
     /// Overrides the `lan` gossip preset.
@@ -441,7 +443,7 @@ impl Cluster {
             endpoint,
             links: LinkSettings::default(),
             timeouts: Timeouts {
-                replica: Duration::from_millis(500),
+                replica: self.setup.replica_timeout.unwrap_or(Duration::from_millis(500)),
                 reap_after: self.setup.reap_after,
                 out_of_date_after: self.setup.out_of_date_after,
                 ..Timeouts::default()

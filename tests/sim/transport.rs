@@ -11,7 +11,6 @@ use dynamomini::net::{
     PemFile, Socket, TlsMaterial, TransportSettings,
 };
 use futures_util::future::join_all;
-use rand::Rng;
 
 use crate::certs::Authority;
 use crate::network::{Conditions, Network};
@@ -37,7 +36,7 @@ pub(crate) struct Process {
 }
 
 /// Starts an incarnation of the client or of the echo server, depending on `uri`.
-fn start(simulation: &Simulation, network: &Network, uri: &str, incarnation: u32) -> Process {
+pub(crate) fn start(simulation: &Simulation, network: &Network, uri: &str, incarnation: u32) -> Process {
     let is_node = uri.starts_with("dynamomini://node");
     let address = if is_node { "10.0.0.1:1" } else { "10.0.0.2:1" }.parse().unwrap();
     let process = start_at(simulation, network, (uri, incarnation), address);
@@ -334,59 +333,4 @@ fn network_delivers_plain_datagrams() {
         (receiver.receive().await, simulation.elapsed())
     });
     assert_eq!(received, (("10.0.0.1:9".parse().unwrap(), b"gossip".to_vec()), Duration::from_millis(7)));
-}
-
-/// Echoes `megabytes` over a link, one request at a time. Returns the duration and the loss rate towards the server.
-fn transfer(path: Conditions, megabytes: u32) -> (Duration, f64) {
-    simulate(1, 0.0, move |simulation| async move {
-        let network = Network::new(&simulation, path);
-        let server = start(&simulation, &network, "dynamomini://node/n1", 1);
-        let client = start(&simulation, &network, "dynamomini://client/c", 1);
-        let connection = client.endpoint.connect(server.address, &Expect::AnyNode, 1).await.unwrap();
-        let start_time = simulation.elapsed();
-        for _ in 0..megabytes {
-            // Random bytes are incompressible.
-            let mut body = vec![0; 1_000_000];
-            simulation.rng("transfer").fill_bytes(&mut body);
-            connection.request_bytes(Duration::from_secs(60), body.into()).await.unwrap();
-        }
-        (simulation.elapsed() - start_time, network.loss_rate(client.address.ip(), server.address.ip()))
-    })
-}
-
-#[test]
-fn sender_backs_off_for_policer_but_not_random_loss() {
-    let far = Conditions { latency: Duration::from_millis(10), ..Conditions::default() };
-    let (elapsed, loss_rate) = transfer(Conditions { rate_limit: Some(1e6), ..far.clone() }, 5);
-    assert!(
-        loss_rate < 0.06 && elapsed < Duration::from_secs(12),
-        "10 MB at 1 MB/s took {elapsed:?}, with a packet loss rate of {loss_rate}"
-    );
-
-    let (elapsed, _) = transfer(Conditions { loss: 0.03, ..far }, 5);
-    assert!(elapsed < Duration::from_millis(1_500), "10 MB with random losses took {elapsed:?}");
-}
-
-#[test]
-#[ignore = "prints figures"]
-fn measure_throughput() {
-    for (name, loss, rate_limit) in [
-        ("loss 0 %", 0.0, None),
-        ("loss 1 %", 0.01, None),
-        ("loss 3 %", 0.03, None),
-        ("loss 5 %", 0.05, None),
-        ("1 MB/s", 0.0, Some(1e6)),
-        ("5 MB/s", 0.0, Some(5e6)),
-        ("20 MB/s", 0.0, Some(20e6)),
-    ] {
-        for ms in [10, 50] {
-            let path = Conditions { latency: Duration::from_millis(ms), loss, rate_limit, ..Conditions::default() };
-            let (elapsed, loss_rate) = transfer(path, 20);
-            println!(
-                "{name}, {ms} ms each way: {:.2} MB/s, {:.1} % lost",
-                20.0 / elapsed.as_secs_f64(),
-                loss_rate * 100.0
-            );
-        }
-    }
 }

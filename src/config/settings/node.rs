@@ -88,6 +88,7 @@ const NODE_SETTINGS: &[Setting] = &[
     Setting::new("timeouts.shutdown_ms", Kind::Millis(0, 600_000), Value("10000"), "Time allowed for in-flight work to finish at shutdown."),
     Setting::new("net.lanes", Kind::Integer(0, limits::LANES_MAX as u64), Value("0"), "Number of QUIC streams that carry a connection's requests. More streams tolerate packet loss better; fewer have less overhead. A value of 0 means automatic: one stream if the round-trip time is under 5 ms, and 16 streams otherwise."),
     Setting::new("net.mtu_max", Kind::Integer(1_200, 65_527), Value("1452"), "Largest UDP payload that path MTU discovery tries, in bytes."),
+    Setting::new("net.duplicate_packets", Kind::Bool, Value("true"), "Whether packets are sent twice on links with random loss, so that requests rarely wait for a retransmission. This costs up to 512 KiB/s per connection."),
     Setting::new("gossip.preset", Kind::Choice(&["local", "lan", "wan"]), Value("lan"), "Set of gossip timings: local (one machine), lan (one site) or wan (several continents). The other gossip settings override individual values of the preset."),
     Setting::new("gossip.interval_ms", Kind::Millis(50, 60_000), Absent, "Time between the probes (pings) that detect failed members. Presets: 500 local, 1000 lan, 3000 wan."),
     Setting::new("gossip.probe_timeout_ms", Kind::Millis(10, 60_000), Absent, "Time to wait for a member to answer a probe before asking other members to probe it. Presets: 200 local, 300 lan, 1000 wan."),

@@ -269,9 +269,9 @@ impl PeerSnapshot {
         self.peer.as_ref().map_or(0, |peer| peer.link.activity())
     }
 
-    /// Returns whether the path to the member has recently lost packets.
+    /// Returns whether the path to the member has recently lost more than one percent of the packets.
     pub fn loses_packets(&self) -> bool {
-        self.peer.as_ref().is_some_and(|peer| peer.link.loses_packets())
+        self.peer.as_ref().and_then(|peer| peer.link.path()).is_some_and(|path| path.loss > 0.01)
     }
 
     /// Returns whether the path to the member has turned out to carry less than a new connection assumes.

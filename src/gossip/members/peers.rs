@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use dynamomini_common::env::{Env, millis};
 use dynamomini_common::limits;
+use dynamomini_common::meter::micros;
 use dynamomini_model::connect_failure::ConnectFailureCause;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::{NodeId, NodeName, TraceId};
@@ -18,7 +19,7 @@ use dynamomini_transport::transfer::TransferTime;
 use dynamomini_transport::{Endpoint, NetError};
 use dynamomini_wire::consensus::Fenced;
 use dynamomini_wire::error::{Reason, ServeError};
-use dynamomini_wire::examine::ConnectFailure;
+use dynamomini_wire::examine::{ConnectFailure, LinkReport};
 use dynamomini_wire::fields;
 use dynamomini_wire::recovery::{DroppedReply, DroppedRequest};
 use dynamomini_wire::rpc::{Fetched, LivePageRequest, ReplicaWrite, Reply, Request, StorageKeyRef, Traced};
@@ -411,6 +412,24 @@ impl Peers {
             PeerStatus { name, quic, state, rtt_us }
         };
         table.peers.iter().map(describe).collect()
+    }
+
+    /// Returns the measurements of the links that are up.
+    #[expect(clippy::cast_possible_truncation, reason = "the conversions saturate")]
+    pub fn links(&self, view: &ClusterView) -> Vec<LinkReport> {
+        let table = self.table();
+        let describe = |(id, peer): (&NodeId, &Arc<Peer>)| {
+            let path = peer.link.path()?;
+            Some(LinkReport {
+                peer: table.addresses.get(id).map_or_else(|| view.name_of(*id), |(name, _)| name.clone()),
+                rtt_us: micros(path.rtt),
+                window: path.window,
+                loss_ppm: (path.loss * 1e6) as u32,
+                loss_events: path.loss_events as u32,
+                since_loss_ms: path.since_loss.map(millis),
+            })
+        };
+        table.peers.iter().filter_map(describe).collect()
     }
 
     /// Merges records into a peer's replica, and returns one result per write.

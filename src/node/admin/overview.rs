@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dynamomini_common::env::millis;
-use dynamomini_doctor::QueryResult;
+use dynamomini_doctor::{QueryResult, is_lossy};
 use dynamomini_model::types::{Namespace, NamespacePolicy, NamespaceUsage, NodeName, Quota, RateLimit, Site, Zone};
-use dynamomini_wire::examine::{NodeLoad, NodeReport, TrafficInterval};
+use dynamomini_wire::examine::{LinkReport, NodeLoad, NodeReport, TrafficInterval};
 use dynamomini_wire::gossip::{MemberStatus, MembersReport};
 use dynamomini_wire::tasks::{Task, TaskKind};
 use serde_json::{Value, json};
@@ -130,7 +130,7 @@ fn member(
 }
 
 /// Returns the fields that come from the member's own health report.
-fn report_fields(report: &NodeReport) -> [(String, Value); 8] {
+fn report_fields(report: &NodeReport) -> [(String, Value); 9] {
     // See `NodeStatus::has_size`.
     let size = Some(&report.storage).filter(|storage| storage.bytes > 0);
     [
@@ -140,10 +140,21 @@ fn report_fields(report: &NodeReport) -> [(String, Value); 8] {
         ("keys", json!(size.map(|size| size.keys))),
         ("bytes", json!(size.map(|size| size.bytes))),
         ("disk_free", json!(report.disk.map(|disk| disk.free as f64 / disk.total.max(1) as f64))),
+        ("links", report.details.links.iter().map(link).collect()),
         ("hints", json!(report.hints)),
         ("verified_ms", json!(report.repair.verified_ms)),
     ]
     .map(|(name, value)| (name.to_owned(), value))
+}
+
+fn link(link: &LinkReport) -> Value {
+    json!({
+        "peer": link.peer.as_str(),
+        "rtt_us": link.rtt_us,
+        "loss": link.loss(),
+        "lossy": is_lossy(link),
+        "window_bytes": link.window,
+    })
 }
 
 /// Lists the tasks in progress, merging the parts that run on different nodes into one entry per task.

@@ -78,6 +78,7 @@ pub(super) async fn details(core: &Core) -> NodeDetails {
         restores: core.atomic.unfinished_restores().await,
         tight_quotas: tight_quotas(core),
         cache_keys_in_shortage: core.replica.usage().cache_keys_in_shortage(),
+        links: core.peers.links(&view),
         held_joins: core.rebalancer.held_joins(),
         catalog_version: Some(view.catalog().version),
         crl_problems: crl_problems(&core.peers.endpoint().trust().material(), core.env.wall_ms()),

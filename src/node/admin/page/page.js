@@ -9,6 +9,8 @@ const SAMPLE_S = 30;
 const DOTS_MAX = 20;
 // A lag between sites is highlighted from this age on.
 const LAG_WARNING_MS = 10000;
+// The largest number of members in the matrix of links.
+const MATRIX_MEMBERS_MAX = 12;
 
 const find = (id) => document.getElementById(id);
 const number = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
@@ -318,6 +320,25 @@ function members() {
   };
   table("members", MEMBER_COLUMNS, list, findingsOf, shown.site_links.length ? siteOf : undefined);
   find("none").hidden = list.length > 0;
+  linkMatrix(list);
+}
+
+function linkCell(sender, receiver) {
+  if (sender === receiver) return "–";
+  const link = sender.links?.find(({ peer }) => peer === receiver.id);
+  if (!link) return make("span", "dim", "unknown");
+  const cell = make("span", link.lossy && "warning", `${short(millis(link.rtt_us))} ms, ${percent(link.loss)}`);
+  cell.title = `Congestion window: ${bytes(link.window_bytes)}`;
+  return cell;
+}
+
+// Shows the links between the first members of the list, which starts with those that have findings.
+function linkMatrix(list) {
+  const nodes = list.slice(0, MATRIX_MEMBERS_MAX).sort((a, b) => collator.compare(a.id, b.id));
+  const column = (receiver) => ({ label: `To ${receiver.id}`, numeric: true, show: (sender) => linkCell(sender, receiver) });
+  find("links").hidden = nodes.length < 2;
+  find("links-note").textContent = nodes.length < list.length ? `The filter above selects other members than these ${nodes.length}.` : "";
+  table("link-matrix", [{ label: "From", show: (sender) => sender.id }, ...nodes.map(column)], nodes);
 }
 
 function totals({ members: all, availability: entries }) {

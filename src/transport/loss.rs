@@ -1,0 +1,224 @@
+//! Measures the packet loss of a connection, and decides when its packets are [sent twice](crate::duplication).
+//!
+//! Duplication starts at a loss on a path that is far, lossy, lightly loaded and not congested. It stops at the first
+//! sign of congestion, and otherwise after [`DUPLICATION_PERIOD`]. It then needs another loss to start again, because
+//! the duplicates themselves may have been causing the losses, for example at a policer.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::congestion;
+use crate::duplication::Allowances;
+
+/// The minimum time between two updates.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(125);
+/// The bytes that a connection may duplicate per update, which amounts to 512 KiB/s. A connection that sends more than
+/// that duplicates nothing.
+const ALLOWANCE: usize = 64 * 1024;
+/// The time after which a packet counts half as much in the estimate.
+const HALF_LIFE: Duration = Duration::from_secs(10);
+/// The number of delivered packets that the estimate assumes in addition to the counted ones. They make the estimate
+/// fall to zero on an idle connection.
+const PRIOR_PACKETS: f64 = 20.0;
+/// The lowest loss rate at which packets are duplicated.
+const DUPLICATION_LOSS_MIN: f64 = 0.003;
+/// The time for which packets are duplicated after a loss.
+const DUPLICATION_PERIOD: Duration = Duration::from_secs(10);
+/// The time without duplicates after a sign of congestion.
+const CONGESTION_PAUSE: Duration = Duration::from_secs(1);
+
+/// The measurements of the path from this process to a peer.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct PathReport {
+    /// The smoothed round-trip time.
+    pub rtt: Duration,
+    /// The congestion window, in bytes.
+    pub window: u64,
+    /// The share of recent packets that did not reach the peer. A duplicate counts as a packet.
+    pub loss: f64,
+    /// The number of recent occasions on which packets were found to be lost. An outage is one occasion.
+    pub loss_events: f64,
+    /// The time since the last loss was noticed, or `None` if no packet has been lost.
+    pub since_loss: Option<Duration>,
+}
+
+/// Counts of packets, which decay with [`HALF_LIFE`].
+#[derive(Debug, Clone, Copy, Default)]
+struct Counts {
+    sent: f64,
+    /// The packets among `sent` that were sent twice.
+    duplicated: f64,
+    /// The packets of which no copy has arrived.
+    lost: f64,
+    loss_events: f64,
+}
+
+impl Counts {
+    /// Ages the counts by `elapsed`, and adds the counts of that time.
+    fn add(&mut self, elapsed: Duration, new: Self) {
+        let half_lives = elapsed.div_duration_f64(HALF_LIFE);
+        let decay = 0.5_f64.powf(half_lives);
+        // The new packets may have been sent at any time since the last update.
+        let weight = decay.sqrt();
+        self.sent = self.sent * decay + new.sent * weight;
+        self.duplicated = self.duplicated * decay + new.duplicated * weight;
+        self.lost = self.lost * decay + new.lost * weight;
+        self.loss_events = self.loss_events * decay + new.loss_events * weight;
+    }
+
+    /// Returns the loss rate `p` of single packets. QUIC reports a duplicated packet as lost only if both copies are,
+    /// so this solves `lost = single * p + duplicated * p²`.
+    fn loss(&self) -> f64 {
+        let single = (self.sent - self.duplicated).max(0.0) + PRIOR_PACKETS;
+        let root = (single * single + 4.0 * self.duplicated * self.lost).sqrt();
+        (2.0 * self.lost / (single + root)).min(1.0)
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Duplication {
+    /// Losses before `ignore_losses_until` do not start duplication.
+    Off {
+        ignore_losses_until: Instant,
+    },
+    On {
+        until: Instant,
+    },
+}
+
+/// The loss estimate of one connection.
+#[derive(Debug)]
+pub(crate) struct LossMonitor {
+    allowances: Arc<Allowances>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    updated: Instant,
+    /// The totals of the connection at the last update.
+    path: quinn::PathStats,
+    sent_bytes: u64,
+    counts: Counts,
+    last_loss: Option<Instant>,
+    duplication: Duplication,
+    /// The destination that holds this connection's allowance.
+    allowed: Option<SocketAddr>,
+}
+
+impl LossMonitor {
+    pub(crate) fn new(allowances: Arc<Allowances>) -> Self {
+        let now = Instant::now();
+        let state = State {
+            updated: now,
+            path: quinn::PathStats::default(),
+            sent_bytes: 0,
+            counts: Counts::default(),
+            last_loss: None,
+            duplication: Duplication::Off { ignore_losses_until: now },
+            allowed: None,
+        };
+        Self { allowances, state: Mutex::new(state) }
+    }
+
+    /// Updates the estimate and renews the allowance, unless that was done recently. Lanes call this before they write,
+    /// so an idle connection needs no timer.
+    pub(crate) fn update(&self, quic: &quinn::Connection) {
+        let now = Instant::now();
+        let mut state = self.state.lock();
+        let elapsed = now.saturating_duration_since(state.updated);
+        if elapsed < UPDATE_INTERVAL {
+            return;
+        }
+
+        let stats = quic.stats();
+        let duplicated = state.allowed.take().map_or(0, |destination| self.allowances.replace(destination, 0));
+        let new = Counts {
+            sent: stats.path.sent_packets.saturating_sub(state.path.sent_packets) as f64,
+            duplicated: duplicated as f64,
+            lost: stats.path.lost_packets.saturating_sub(state.path.lost_packets) as f64,
+            loss_events: stats.path.congestion_events.saturating_sub(state.path.congestion_events) as f64,
+        };
+        let sent_bytes = stats.udp_tx.bytes.saturating_sub(state.sent_bytes);
+        state.counts.add(elapsed, new);
+        if new.lost > 0.0 {
+            state.last_loss = Some(now);
+        }
+        state.updated = now;
+        state.path = stats.path;
+        state.sent_bytes = stats.udp_tx.bytes;
+
+        let is_light = sent_bytes as f64 <= ALLOWANCE as f64 * elapsed.div_duration_f64(UPDATE_INTERVAL);
+        let has_room = || is_light && congestion::is_far(quic) && !congestion::is_congested(quic);
+        state.duplication = match state.duplication {
+            Duplication::On { .. } if !has_room() => Duplication::Off { ignore_losses_until: now + CONGESTION_PAUSE },
+            // The losses of the duplicated packets are reported for about another round trip.
+            Duplication::On { until } if now >= until => {
+                Duplication::Off { ignore_losses_until: now + 2 * stats.path.rtt }
+            }
+            Duplication::Off { ignore_losses_until } if new.lost > 0.0 && now >= ignore_losses_until => {
+                // A single loss event can be an accident, or the end of an outage.
+                let is_lossy = state.counts.loss_events > 1.0 && state.counts.loss() >= DUPLICATION_LOSS_MIN;
+                if is_lossy && has_room() {
+                    Duplication::On { until: now + DUPLICATION_PERIOD }
+                } else {
+                    state.duplication
+                }
+            }
+            unchanged => unchanged,
+        };
+
+        if matches!(state.duplication, Duplication::On { .. }) {
+            let destination = quic.remote_address();
+            self.allowances.replace(destination, ALLOWANCE);
+            state.allowed = Some(destination);
+        }
+    }
+
+    /// Returns the current measurements.
+    pub(crate) fn report(&self, quic: &quinn::Connection) -> PathReport {
+        self.update(quic);
+        let path = quic.stats().path;
+        let state = self.state.lock();
+        PathReport {
+            rtt: path.rtt,
+            window: path.cwnd,
+            loss: state.counts.loss(),
+            loss_events: state.counts.loss_events,
+            since_loss: state.last_loss.map(|noticed| noticed.elapsed()),
+        }
+    }
+}
+
+impl Drop for LossMonitor {
+    fn drop(&mut self) {
+        if let Some(destination) = self.state.get_mut().allowed {
+            self.allowances.replace(destination, 0);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn estimate_allows_for_duplicates() {
+        for duplicated in [0.0, 5_000.0, 10_000.0] {
+            let lost = (10_000.0 - duplicated) * 0.2 + duplicated * 0.2 * 0.2;
+            let loss = Counts { sent: 10_000.0, duplicated, lost, loss_events: lost }.loss();
+            assert!((0.19..=0.2).contains(&loss), "{loss} with {duplicated} duplicates");
+        }
+    }
+
+    #[test]
+    fn estimate_falls_to_zero_without_traffic() {
+        let mut counts = Counts { sent: 1_000.0, duplicated: 1_000.0, lost: 40.0, loss_events: 40.0 };
+        counts.add(14 * HALF_LIFE, Counts::default());
+        assert!(counts.loss() < 0.001, "{counts:?}");
+    }
+}
