@@ -16,6 +16,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use crate::connect::{Connect, KeyEncoding};
+use crate::program::shell_quote;
 use crate::table::{row, table};
 use crate::{AlreadyReported, Context};
 
@@ -33,8 +34,8 @@ enum Command {
         after_help = "Reads the key from each node's local storage, without merging or repairing. STATE is `value`, \
 `expired`, `tombstone` (deleted), `nothing` (the node does not have the key) or `unreadable`. If a node stores several \
 concurrent values (siblings), each value has its own row. HINTS lists the replicas that missed a write of this key and \
-are waiting for NODE to deliver it. If the replicas differ, they usually converge within about 30 seconds. The exit \
-status is 1 if a node does not respond. Requires an administrator certificate.
+are waiting for NODE to deliver it. If the replicas differ, they usually converge within about 30 seconds. With Redis \
+storage, the output ends with the commands that read each copy from its Redis server. The exit status is 1 if a node does not respond. Requires an administrator certificate.
 
 Examples:
   dynamomini key inspect cart:7
@@ -123,6 +124,7 @@ fn state(version: &StoredVersion, wall_ms: u64) -> &'static str {
 fn text(key: &str, reports: &[NodeReport]) -> String {
     let mut rows = vec![row(["NODE", "ROLE", "STATE", "WRITTEN", "EXPIRES", "SIZE", "VERSION", "HINTS"])];
     let mut problems = String::new();
+    let mut commands = String::new();
     for NodeReport { node, role, result } in reports {
         let name = node.as_str();
         let state = match result {
@@ -135,6 +137,9 @@ fn text(key: &str, reports: &[NodeReport]) -> String {
         // Show a node that is not an owner only if it stores the key.
         if role.is_none() && state.content == KeyContent::Nothing {
             continue;
+        }
+        if let Some(command) = redis_command(state) {
+            commands.push_str(&format!("  {name}: {command}\n"));
         }
         let role = role.unwrap_or("fallback");
         let hints: Vec<&str> = state.hints.iter().map(|owner| owner.as_str()).collect();
@@ -153,7 +158,17 @@ fn text(key: &str, reports: &[NodeReport]) -> String {
         }
     }
     let gap = if problems.is_empty() { "" } else { "\n" };
-    format!("key {}: {}\n\n{}{gap}{problems}", escape(key.as_bytes()), summary(reports), table(&rows))
+    if !commands.is_empty() {
+        commands.insert_str(0, "\nTo read a record from Redis, run this on the node's host:\n");
+    }
+    format!("key {}: {}\n\n{}{commands}{gap}{problems}", escape(key.as_bytes()), summary(reports), table(&rows))
+}
+
+/// Returns the shell command that reads the record from the node's Redis server, if the node has both.
+fn redis_command(state: &KeyState) -> Option<String> {
+    let arguments = state.redis_arguments.as_ref().filter(|_| state.content != KeyContent::Nothing)?;
+    let quoted: Vec<String> = arguments.iter().map(shell_quote).collect();
+    Some(format!("redis-cli {}", quoted.join(" ")))
 }
 
 fn version_row(name: &str, role: &str, version: &StoredVersion, wall_ms: u64, hints: &str) -> Vec<String> {
@@ -198,7 +213,7 @@ fn object(key: &str, reports: &[NodeReport]) -> Value {
     };
     let node = |NodeReport { node, role, result }: &NodeReport| match result {
         Err(error) => json!({"id": node.as_str(), "role": role, "error": error}),
-        Ok(KeyState { content: held, hints, wall_ms }) => {
+        Ok(state @ KeyState { content: held, hints, wall_ms, .. }) => {
             let versions = if let KeyContent::Record { versions, .. } = held { versions.as_slice() } else { &[] };
             json!({
                 "id": node.as_str(),
@@ -206,6 +221,7 @@ fn object(key: &str, reports: &[NodeReport]) -> Value {
                 "digest": digest(held).map(|digest| format!("{digest:016x}")),
                 "unreadable": if let KeyContent::Unreadable(cause) = held { Some(cause) } else { None },
                 "versions": versions.iter().map(|stored| version(stored, *wall_ms)).collect::<Vec<_>>(),
+                "redis_command": redis_command(state),
                 "hints_for": hints.iter().map(|owner| owner.as_str()).collect::<Vec<_>>(),
             })
         }
@@ -228,7 +244,7 @@ mod tests {
         NodeReport {
             node: node.parse().unwrap(),
             role: Some("owner"),
-            result: Ok(KeyState { content: held, hints, wall_ms: 100_000 }),
+            result: Ok(KeyState { content: held, hints, wall_ms: 100_000, redis_arguments: None }),
         }
     }
 
@@ -247,7 +263,7 @@ mod tests {
         let idle = NodeReport {
             node: "n4".parse().unwrap(),
             role: None,
-            result: Ok(KeyState { content: KeyContent::Nothing, hints: Vec::new(), wall_ms: 0 }),
+            result: Ok(KeyState { content: KeyContent::Nothing, hints: Vec::new(), wall_ms: 0, redis_arguments: None }),
         };
         let down = NodeReport { node: "n5".parse().unwrap(), role: None, result: Err("gone".to_owned()) };
         let text = text("k", &[report("n1", 7, Some(5), &[]), idle, down]);

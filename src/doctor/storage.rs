@@ -57,6 +57,12 @@ fn check_node(report: &NodeReport) -> Vec<Finding> {
             Some(StorageAlert::RecordsLost) => {
                 (Kind::RecordsLost, Severity::Critical, format!("{node} has lost records and serves no reads"))
             }
+            Some(StorageAlert::NoMemoryLimit) => {
+                (Kind::MemoryLow, Severity::Warning, format!("the Redis server of {node} has no memory limit"))
+            }
+            Some(StorageAlert::DiskLow) => {
+                (Kind::DiskAlmostFull, Severity::Warning, format!("the Redis server of {node} is short of disk space"))
+            }
             None => (Kind::RedisLosesData, Severity::Warning, format!("the Redis server of {node} may lose data")),
         };
         findings.push(finding(kind, severity, summary, evidence.unwrap_or(risk).to_owned(), remedy.clone()));
@@ -98,7 +104,7 @@ fn classify_health(health: &str) -> Option<(Kind, Severity, &'static str, &'stat
             kind,
             critical,
             "rejects writes",
-            "free up space on its disk or in its Redis server; writes resume automatically",
+            "free up the disk space or the Redis memory named above, or delete keys; writes resume automatically",
         )),
         "losing-data" => Some((
             Kind::RedisLosesData,

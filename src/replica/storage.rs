@@ -42,6 +42,11 @@ impl Replica {
         self.engine.name()
     }
 
+    /// Returns the arguments of a `redis-cli` command that reads a record, if the records are in Redis.
+    pub fn read_command(&self, storage_key: &StorageKey) -> Option<Vec<String>> {
+        self.engine.read_command(storage_key)
+    }
+
     /// Returns warnings about conditions that could cause data loss.
     pub async fn risks(&self) -> Vec<Warning> {
         self.engine.risks().await

@@ -8,7 +8,8 @@
 //! | `redis` | a Redis server that is dedicated to the node |
 //! | `memory` | a map in memory, for tests |
 //!
-//! With the `simulation` feature, the embedded engine can also run on a simulated disk with fault injection.
+//! With the `simulation` feature, the embedded engine can also run on a simulated disk with fault injection, and the
+//! memory engine can imitate the failures of a Redis server.
 //!
 //! A store knows nothing about peers, and never expires or merges records. It does have an [epoch](Engine::epoch). An
 //! engine renews the epoch whenever it may have lost data, and rejects batches that were computed under another epoch.
@@ -411,7 +412,7 @@ impl Engine {
     /// Returns whether the previous session ended uncleanly: the node crashed, or the store was copied while open.
     pub fn had_unclean_shutdown(&self) -> bool {
         match self {
-            Self::Memory(_) => false,
+            Self::Memory(engine) => engine.had_unclean_shutdown(),
             Self::Embedded(engine) => engine.had_unclean_shutdown(),
             #[cfg(feature = "redis")]
             Self::Redis(engine) => engine.had_unclean_shutdown(),
@@ -585,7 +586,8 @@ impl Engine {
     #[cfg_attr(not(feature = "redis"), expect(unused_variables, reason = "only the Redis engine has a server"))]
     pub fn needs_round_trip(&self, storage_key: &StorageKey) -> bool {
         match self {
-            Self::Memory(_) | Self::Embedded(_) => false,
+            Self::Memory(engine) => engine.is_remote(),
+            Self::Embedded(_) => false,
             #[cfg(feature = "redis")]
             Self::Redis(engine) => engine.get_cached(std::slice::from_ref(storage_key)).is_none(),
         }
@@ -686,7 +688,7 @@ impl Engine {
         dispatch!(self, engine => batch.iter().try_for_each(|mutation| check_mutation(mutation, engine.buckets())))?;
         match self {
             // The memory engine has nothing to sync, and Redis syncs on its own schedule.
-            Self::Memory(engine) => engine.write(epoch, batch, options).await,
+            Self::Memory(engine) => engine.write(epoch, batch, &headers, options).await,
             Self::Embedded(engine) => engine.write(epoch, batch, headers, options, before_sync).await,
             #[cfg(feature = "redis")]
             Self::Redis(engine) => engine.write(epoch, batch, &headers, options).await,
@@ -778,6 +780,16 @@ impl Engine {
         }
     }
 
+    /// Returns the arguments of a `redis-cli` command that reads a record, if the records are in Redis.
+    #[cfg_attr(not(feature = "redis"), expect(unused_variables, reason = "only the Redis engine has a server"))]
+    pub fn read_command(&self, storage_key: &StorageKey) -> Option<Vec<String>> {
+        match self {
+            Self::Memory(_) | Self::Embedded(_) => None,
+            #[cfg(feature = "redis")]
+            Self::Redis(engine) => Some(engine.read_command(storage_key)),
+        }
+    }
+
     /// Returns the last observed health. This does no I/O.
     pub fn health(&self) -> Health {
         dispatch!(self, engine => engine.health())
@@ -803,12 +815,21 @@ impl Engine {
     /// Closes the store. Unless `clean` is set, the next open treats the store as crashed.
     pub async fn close_as(self, clean: bool) -> Result<(), StoreError> {
         match self {
-            Self::Memory(engine) => engine.close().await,
+            Self::Memory(engine) => engine.close(clean).await,
             Self::Embedded(engine) => engine.close(clean).await,
             #[cfg(feature = "redis")]
             Self::Redis(engine) => engine.close(clean).await,
         }
     }
+}
+
+/// Checks whether a batch stores a value outside the system bucket. A tombstone consists only of its header.
+#[cfg(any(test, feature = "redis", feature = "simulation"))]
+fn stores_values(batch: &[Mutation], headers: &[usize]) -> bool {
+    batch.iter().enumerate().any(|(position, mutation)| match mutation {
+        Mutation::Put { slot, value } => slot.bucket != Bucket::SYSTEM && headers.get(position) != Some(&value.len()),
+        Mutation::Delete { .. } => false,
+    })
 }
 
 fn check_count(count: usize) -> Result<(), StoreError> {

@@ -9,6 +9,8 @@ use dynamomini_model::types::{Bucket, Epoch, Partitions};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::records::Records;
+#[cfg(any(test, feature = "simulation"))]
+use crate::simulated::ServerLink;
 use crate::{
     Health, Mutation, ScanPage, ScanRange, StorageKey, StoreError, StoreIdentity, StoreSize, StoredValue, WriteOptions,
     epoch,
@@ -20,6 +22,9 @@ pub struct Memory {
     buckets: Partitions,
     env: Env,
     state: Arc<Mutex<State>>,
+    /// The simulated server through which every call passes, if any.
+    #[cfg(any(test, feature = "simulation"))]
+    server: Option<Arc<ServerLink>>,
 }
 
 /// A snapshot of an in-memory store.
@@ -30,17 +35,40 @@ pub struct MemorySnapshot {
 }
 
 #[derive(Debug)]
-struct State {
-    epoch: Epoch,
-    closed: bool,
-    records: Records,
+pub(crate) struct State {
+    pub(crate) epoch: Epoch,
+    pub(crate) closed: bool,
+    pub(crate) records: Records,
+}
+
+/// The effect of a call, which decides whether a fault of a simulated server applies to it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    Read,
+    Write,
 }
 
 impl Memory {
     /// Creates an empty store.
     pub fn new(identity: &StoreIdentity, env: &Env) -> Self {
         let state = State { epoch: epoch::generate(env, &[]), closed: false, records: Records::default() };
-        Self { buckets: identity.buckets, env: env.clone(), state: Arc::new(Mutex::new(state)) }
+        Self::with_state(Arc::new(Mutex::new(state)), identity, env)
+    }
+
+    fn with_state(state: Arc<Mutex<State>>, identity: &StoreIdentity, env: &Env) -> Self {
+        Self {
+            buckets: identity.buckets,
+            env: env.clone(),
+            state,
+            #[cfg(any(test, feature = "simulation"))]
+            server: None,
+        }
+    }
+
+    /// Creates a store whose state is kept by a simulated server.
+    #[cfg(any(test, feature = "simulation"))]
+    pub(crate) fn on_server(server: Arc<ServerLink>, identity: &StoreIdentity, env: &Env) -> Self {
+        Self { server: Some(server.clone()), ..Self::with_state(server.state.clone(), identity, env) }
     }
 
     /// Takes a snapshot that can be restored later.
@@ -53,7 +81,7 @@ impl Memory {
     pub fn restore(snapshot: MemorySnapshot, identity: &StoreIdentity, env: &Env) -> Self {
         let MemorySnapshot { epoch, records } = snapshot;
         let state = State { epoch, closed: false, records };
-        Self { buckets: identity.buckets, env: env.clone(), state: Arc::new(Mutex::new(state)) }
+        Self::with_state(Arc::new(Mutex::new(state)), identity, env)
     }
 
     /// Removes all records and starts a new epoch, which simulates a replaced disk.
@@ -77,73 +105,121 @@ impl Memory {
         self.lock().epoch
     }
 
-    pub(super) async fn renew_epoch(&self, from: Epoch, _reason: &str) -> Result<Epoch, StoreError> {
-        let mut state = self.lock_open()?;
-        if state.epoch != from {
-            return Err(StoreError::EpochChanged);
+    pub(super) fn is_remote(&self) -> bool {
+        #[cfg(any(test, feature = "simulation"))]
+        if self.server.is_some() {
+            return true;
         }
-        state.epoch = epoch::generate(&self.env, &[Some(state.epoch)]);
-        Ok(state.epoch)
+        false
+    }
+
+    pub(super) fn had_unclean_shutdown(&self) -> bool {
+        #[cfg(any(test, feature = "simulation"))]
+        if let Some(server) = &self.server {
+            return server.had_unclean_shutdown;
+        }
+        false
+    }
+
+    pub(super) async fn renew_epoch(&self, from: Epoch, _reason: &str) -> Result<Epoch, StoreError> {
+        let renew = |state: &mut State| {
+            if state.epoch != from {
+                return Err(StoreError::EpochChanged);
+            }
+            state.epoch = epoch::generate(&self.env, &[Some(state.epoch)]);
+            Ok(state.epoch)
+        };
+        self.call(Access::Write, renew).await
     }
 
     pub(super) async fn get_many<T: From<StoredValue>>(
         &self,
         storage_keys: &[StorageKey],
     ) -> Result<Vec<T>, StoreError> {
-        Ok(self.lock_open()?.records.get_many(storage_keys))
+        let found: Vec<StoredValue> = self.call(Access::Read, |state| Ok(state.records.get_many(storage_keys))).await?;
+        Ok(found.into_iter().map(T::from).collect())
     }
 
     pub(super) fn get_cached(&self, storage_keys: &[StorageKey]) -> Option<Vec<StoredValue>> {
+        if self.is_remote() {
+            return None;
+        }
         Some(self.lock_open().ok()?.records.get_many(storage_keys))
     }
 
+    #[cfg_attr(not(any(test, feature = "simulation")), expect(unused_variables, reason = "the store is never full"))]
     pub(super) async fn write(
         &self,
         epoch: Epoch,
         batch: Vec<Mutation>,
+        headers: &[usize],
         options: WriteOptions,
     ) -> Result<(), StoreError> {
-        let mut state = self.lock_open()?;
-        if state.epoch != epoch {
-            return Err(StoreError::EpochChanged);
+        #[cfg(any(test, feature = "simulation"))]
+        if let Some(server) = self.server.as_ref().filter(|_| !options.uses_reserve) {
+            server.admit(&batch, headers)?;
         }
-        state.records.apply(batch, options.is_checked);
-        Ok(())
+        let apply = |state: &mut State| {
+            if state.epoch != epoch {
+                return Err(StoreError::EpochChanged);
+            }
+            state.records.apply(batch, options.is_checked);
+            Ok(())
+        };
+        self.call(Access::Write, apply).await
     }
 
     pub(super) async fn scan(&self, range: ScanRange) -> Result<ScanPage, StoreError> {
-        Ok(self.lock_open()?.records.scan(range))
+        self.call(Access::Read, |state| Ok(state.records.scan(range))).await
     }
 
     pub(super) async fn delete_bucket(&self, bucket: Bucket) -> Result<u64, StoreError> {
-        let mut state = self.lock_open()?;
-        let keys = state.records.keys(bucket);
-        let deleted = keys.len() as u64;
-        let deletions = keys.into_iter().map(|key| Mutation::Delete { slot: StorageKey { bucket, key } }).collect();
-        state.records.apply(deletions, false);
-        Ok(deleted)
+        self.call(Access::Write, |state| Ok(state.records.delete_bucket(bucket))).await
     }
 
     pub(super) async fn flush(&self) -> Result<(), StoreError> {
-        self.lock_open().map(drop)
+        self.call(Access::Read, |_| Ok(())).await
     }
 
     pub(super) async fn size(&self) -> Result<StoreSize, StoreError> {
-        Ok(self.lock_open()?.records.size())
+        self.call(Access::Read, |state| Ok(state.records.size())).await
     }
 
     pub(super) fn health(&self) -> Health {
+        #[cfg(any(test, feature = "simulation"))]
+        if let Some(server) = &self.server {
+            return server.health();
+        }
         match self.lock_open() {
             Ok(_) => Health::Ok,
             Err(error) => Health::Down { reason: error.to_string() },
         }
     }
 
-    pub(super) async fn close(self) -> Result<(), StoreError> {
+    #[cfg_attr(not(any(test, feature = "simulation")), expect(unused_variables, reason = "nothing is persisted"))]
+    pub(super) async fn close(self, clean: bool) -> Result<(), StoreError> {
+        #[cfg(any(test, feature = "simulation"))]
+        if let Some(server) = &self.server {
+            server.close(clean);
+            return Ok(());
+        }
         let mut state = self.lock_open()?;
         state.closed = true;
         state.records = Records::default();
         Ok(())
+    }
+
+    #[cfg_attr(not(any(test, feature = "simulation")), expect(unused_variables, reason = "no call can fail"))]
+    async fn call<T>(
+        &self,
+        access: Access,
+        operation: impl FnOnce(&mut State) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        #[cfg(any(test, feature = "simulation"))]
+        if let Some(server) = &self.server {
+            return server.call(access, operation).await;
+        }
+        operation(&mut *self.lock_open()?)
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

@@ -66,10 +66,14 @@ impl Records {
         page
     }
 
-    /// Returns the keys of a bucket, in order.
-    pub(crate) fn keys(&self, bucket: Bucket) -> Vec<Bytes> {
+    /// Removes the records of a bucket, and returns their number.
+    pub(crate) fn delete_bucket(&mut self, bucket: Bucket) -> u64 {
         let keys = self.records.range((bucket, Bytes::new())..).map(|(key, _)| key);
-        keys.take_while(|(key_bucket, _)| *key_bucket == bucket).map(|(_, key)| key.clone()).collect()
+        let keys: Vec<(Bucket, Bytes)> = keys.take_while(|(key_bucket, _)| *key_bucket == bucket).cloned().collect();
+        for key in &keys {
+            self.delete(key);
+        }
+        keys.len() as u64
     }
 
     /// Returns the number of records and the total size of their keys and values.

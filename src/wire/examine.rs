@@ -271,13 +271,13 @@ pub struct StorageState {
     /// Records that failed their checksum in the last hour.
     #[serde(rename = "damaged")]
     pub corrupt: u64,
-    /// Problems of the engine, as pairs of a description and a remedy. The embedded engine reports each problem as a
+    /// Problems of the engine, as pairs of a description and a remedy. Most problems are reported as a
     /// [`StorageAlert`], whose description starts with a known prefix. A description without such a prefix comes from
     /// the Redis engine, and explains how the Redis server may lose data.
     pub risks: Vec<(String, String)>,
 }
 
-/// A problem of the embedded engine. No field can be added to [`StorageState`], because its encoding is fixed. An alert
+/// A problem of a storage engine. No field can be added to [`StorageState`], because its encoding is fixed. An alert
 /// is therefore sent as an entry of [`StorageState::risks`] whose description starts with a known prefix. Older
 /// releases simply display that entry as text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -288,6 +288,10 @@ pub enum StorageAlert {
     OutOfMemory,
     /// The store has lost records. They have not been repaired, and no operator has accepted the loss.
     RecordsLost,
+    /// The Redis server has no `maxmemory`.
+    NoMemoryLimit,
+    /// The disk of the Redis server has little room for rewriting its append-only file.
+    DiskLow,
 }
 
 impl StorageAlert {
@@ -298,7 +302,7 @@ impl StorageAlert {
 
     /// Splits a description into its alert and evidence. Returns `None` if it is not an alert.
     pub fn decode(description: &str) -> Option<(Self, &str)> {
-        let alerts = [Self::MemoryLow, Self::OutOfMemory, Self::RecordsLost];
+        let alerts = [Self::MemoryLow, Self::OutOfMemory, Self::RecordsLost, Self::NoMemoryLimit, Self::DiskLow];
         alerts.into_iter().find_map(|alert| Some((alert, description.strip_prefix(alert.prefix())?)))
     }
 
@@ -307,6 +311,8 @@ impl StorageAlert {
             Self::MemoryLow => "low memory: ",
             Self::OutOfMemory => "out of memory: ",
             Self::RecordsLost => "lost records: ",
+            Self::NoMemoryLimit => "no memory limit: ",
+            Self::DiskLow => "low disk space: ",
         }
     }
 }
@@ -443,6 +449,10 @@ pub struct KeyState {
     pub hints: Vec<NodeName>,
     /// The node's wall clock, which determines expiry, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
+    /// With Redis storage, the arguments with which `redis-cli` reads the record on the node's host. This is an
+    /// [optional field](crate::fields).
+    #[serde(skip)]
+    pub redis_arguments: Option<Vec<String>>,
 }
 
 /// The data stored under a key.
@@ -622,7 +632,7 @@ mod tests {
         let dot = Dot { actor: Actor { node: NodeId(1), epoch: Epoch(2) }, counter: 3 };
         let version = StoredVersion { dot, stamp: Stamp::default(), expires_at: Some(4), bytes: None };
         let content = KeyContent::Record { digest: 5, versions: vec![version] };
-        let state = KeyState { content, hints: vec![name("n")], wall_ms: 6 };
+        let state = KeyState { content, hints: vec![name("n")], wall_ms: 6, redis_arguments: None };
         assert_eq!(hex(&ExamineReply::Key(state)), "02020501010203000104 0001016e06".replace(' ', ""));
         let call = PeerCall { node: name("n"), kind: "v".to_owned(), sent_us: 1, responded_us: Some(2), error: None };
         let explained = Explained {

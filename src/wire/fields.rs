@@ -222,6 +222,9 @@ impl Message for Reply {
                 fields.field(DETAILS_HELD_JOINS, 0, &mut details.held_joins)?;
                 fields.field(DETAILS_TIGHT_QUOTAS, 0, &mut details.tight_quotas)
             }
+            Self::Examined(ExamineReply::Key(state)) => {
+                fields.field(KEY_REDIS_ARGUMENTS, 0, &mut state.redis_arguments)
+            }
             Self::Error(error) => fields.error(0, error),
             Self::Put(outcomes) => fields.outcomes(outcomes),
             Self::Get(outcomes) => fields.outcomes(outcomes),

@@ -10,12 +10,14 @@ use dynamomini::client::{Client, GetOptions, PutOptions};
 use dynamomini::types::Consistency;
 use dynamomini::wire::gossip::MemberState;
 use rustix::process::Signal;
+use serde_json::Value;
 use tokio::time::sleep;
 
+use crate::doctor::doctor;
 use crate::http;
 use crate::membership::member_status;
 use crate::ownership::cli;
-use crate::processes::{Cluster, eventually, has_redis, is_running, send_signal, unshared};
+use crate::processes::{Cluster, command, eventually, has_redis, is_running, output, send_signal, unshared};
 use crate::redis::redis_command;
 use crate::startup::{wait_until_blocked_on, wait_until_ready};
 use crate::steady::{Load, Report, run};
@@ -109,6 +111,36 @@ fn small_disk(dir: &Path) -> Option<Vec<String>> {
     Some(arguments.map(|argument| argument.display().to_string()).collect())
 }
 
+/// Restarts a node on an empty, small disk, and returns the directory of that disk as this process sees it. A Redis server
+/// moves to that disk too. The wrapper starts the node `starts` times in a row, so that the disk outlives a process.
+async fn move_to_small_disk(cluster: &mut Cluster, node: usize, engine: &str, starts: usize) -> Option<PathBuf> {
+    let dir = PathBuf::from(cluster.field(node, "dir"));
+    let data = dir.join("data");
+    let mut wrapper = small_disk(&data)?;
+    cluster.kill(node).await;
+    let mut script = String::new();
+    if engine == "redis" {
+        cluster.kill_redis(node).await;
+        script += "setpriv --pdeathsig KILL redis-server \"$0/redis/redis.conf\" --dir \"$0/data\" & ";
+    }
+    script += &"\"$@\"; ".repeat(starts - 1);
+    wrapper.extend(["sh".to_owned(), "-c".to_owned(), script + "exec \"$@\"", dir.display().to_string()]);
+    cluster.launch_wrapped(node, &wrapper.iter().map(String::as_str).collect::<Vec<_>>());
+    cluster.wait_until_connected().await;
+    Some(PathBuf::from(format!("/proc/{}/root{}", cluster.launched_pid(node), data.display())))
+}
+
+/// Returns the storage engines that this machine can run.
+fn engines() -> Vec<&'static str> {
+    if has_redis() { vec!["embedded", "redis"] } else { vec!["embedded"] }
+}
+
+/// Waits until `doctor` has a finding that names the victim and mentions a cause.
+async fn wait_for_finding(cluster: &Cluster, cause: &str) {
+    let is_match = |finding: &Value| finding["nodes"][0] == VICTIM_NAME && finding.to_string().contains(cause);
+    eventually(&format!("doctor reports {cause}"), async || doctor(cluster).await.iter().any(is_match)).await;
+}
+
 /// Fills a file system completely.
 fn fill(file: &Path) {
     let mut file = File::create(file).unwrap();
@@ -126,46 +158,47 @@ fn fill(file: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn full_disk_causes_no_errors_and_recovers() {
-    let mut cluster = Cluster::start(&["--nodes", "3"]).await;
-    let data = PathBuf::from(cluster.field(VICTIM, "dir")).join("data");
-    let Some(wrapper) = small_disk(&data) else { return };
-    cluster.kill(VICTIM).await;
-    let wrapper: Vec<&str> = wrapper.iter().map(String::as_str).collect();
-    cluster.launch_wrapped(VICTIM, &wrapper);
-    cluster.wait_until_connected().await;
-    let (client, watcher) = (cluster.client().await, cluster.pinned(0).await);
-    client.put("before", "value", PutOptions { w: Some(Consistency::All), ..PutOptions::default() }).await.unwrap();
-    let filler = format!("/proc/{}/root{}", cluster.launched_pid(VICTIM), data.join("filler").display());
-    let faults = async {
-        sleep(Duration::from_secs(1)).await;
-        fill(Path::new(&filler));
-        use_up_files(&cluster, &watcher).await;
-        assert_read_only(&cluster, &watcher).await;
-        std::fs::remove_file(&filler).unwrap();
-        wait_until_recovered(&cluster, &watcher).await;
-    };
-    let (report, ()) = tokio::join!(run(&client, LOAD, "key"), faults);
-    assert_no_errors(&report);
+    for engine in engines() {
+        let mut cluster = Cluster::start(&["--nodes", "3", "--storage", engine]).await;
+        let Some(disk) = move_to_small_disk(&mut cluster, VICTIM, engine, 1).await else { return };
+        let (client, watcher) = (cluster.client().await, cluster.pinned(0).await);
+        client.put("before", "value", PutOptions { w: Some(Consistency::All), ..PutOptions::default() }).await.unwrap();
+        let filler = disk.join("filler");
+        let faults = async {
+            sleep(Duration::from_secs(1)).await;
+            if engine == "redis" {
+                // Redis would exit at a write that is under way when the last byte goes.
+                std::fs::write(&filler, vec![0x5a; 150 << 20]).unwrap();
+                wait_for_finding(&cluster, "the disk of Redis is full").await;
+            } else {
+                fill(&filler);
+                use_up_files(&cluster, &watcher).await;
+            }
+            assert_read_only(&cluster, &watcher).await;
+            std::fs::remove_file(&filler).unwrap();
+            wait_until_recovered(&cluster, &watcher).await;
+        };
+        let (report, ()) = tokio::join!(run(&client, LOAD, "key"), faults);
+        assert_no_errors(&report);
+    }
 }
 
-/// The wrapper starts the node a second time, so that the file system outlives the first process.
 #[tokio::test]
 async fn node_restarted_on_full_disk_serves_reads_and_deletes() {
-    for signal in [Signal::TERM, Signal::KILL] {
-        let mut cluster = Cluster::start(&["--nodes", "1"]).await;
-        let data = PathBuf::from(cluster.field(0, "dir")).join("data");
-        let Some(mut wrapper) = small_disk(&data) else { return };
-        wrapper.extend(["sh", "-c", "\"$@\"; exec \"$@\"", "sh"].map(str::to_owned));
-        cluster.kill(0).await;
-        cluster.launch_wrapped(0, &wrapper.iter().map(String::as_str).collect::<Vec<_>>());
-        cluster.wait_until_connected().await;
+    for (engine, signal) in engines().into_iter().flat_map(|engine| [(engine, Signal::TERM), (engine, Signal::KILL)]) {
+        let mut cluster = Cluster::start(&["--nodes", "1", "--storage", engine]).await;
+        let Some(disk) = move_to_small_disk(&mut cluster, 0, engine, 2).await else { return };
 
         let (client, value) = (cluster.client().await, vec![b'x'; 100_000]);
         for key in 0..100 {
             client.set(key.to_string(), value.clone()).await.unwrap();
         }
-        let inside = PathBuf::from(format!("/proc/{}/root{}", cluster.launched_pid(0), data.display()));
-        fill(&inside.join("filler"));
+        if engine == "redis" {
+            // The values fill the rest.
+            std::fs::write(disk.join("filler"), vec![0x5a; 110 << 20]).unwrap();
+        } else {
+            fill(&disk.join("filler"));
+        }
         for key in 100.. {
             if let Err(error) = client.set(key.to_string(), value.clone()).await {
                 assert!(error.to_string().contains("the store is full"), "{error}");
@@ -173,7 +206,7 @@ async fn node_restarted_on_full_disk_serves_reads_and_deletes() {
             }
         }
 
-        let first = std::fs::read_to_string(inside.join("lock")).unwrap().trim().parse().unwrap();
+        let first = std::fs::read_to_string(disk.join("lock")).unwrap().trim().parse().unwrap();
         send_signal(first, signal);
         eventually("the first process has exited", async || !is_running(first)).await;
         eventually("a key can be read", async || client.get("0").await.is_ok_and(|found| found.exists())).await;
@@ -186,21 +219,23 @@ async fn node_restarted_on_full_disk_serves_reads_and_deletes() {
 
 #[tokio::test]
 async fn cache_without_quota_does_not_fill_the_disk() {
-    let mut cluster = Cluster::start(&["--nodes", "1"]).await;
-    let Some(wrapper) = small_disk(&PathBuf::from(cluster.field(0, "dir")).join("data")) else { return };
-    cluster.kill(0).await;
-    cluster.launch_wrapped(0, &wrapper.iter().map(String::as_str).collect::<Vec<_>>());
-    cluster.wait_until_connected().await;
-    cli(&cluster, "namespace create cache --eviction allkeys-lru").await;
+    for engine in engines() {
+        let mut cluster = Cluster::start(&["--nodes", "1", "--storage", engine]).await;
+        if move_to_small_disk(&mut cluster, 0, engine, 1).await.is_none() {
+            return;
+        }
+        cli(&cluster, "namespace create cache --eviction allkeys-lru").await;
 
-    let durable = cluster.client().await;
-    durable.set("durable", "v").await.unwrap();
-    let cache = durable.in_namespace("cache".parse().unwrap());
-    // The values add up to three times the size of the disk.
-    for key in 0..10_000 {
-        cache.set(key.to_string(), vec![b'x'; 50_000]).await.unwrap_or_else(|error| panic!("key {key}: {error}"));
+        let durable = cluster.client().await;
+        durable.set("durable", "v").await.unwrap();
+        let cache = durable.in_namespace("cache".parse().unwrap());
+        // The values add up to three times the size of the disk.
+        for key in 0..10_000 {
+            let written = cache.set(key.to_string(), vec![b'x'; 50_000]).await;
+            written.unwrap_or_else(|error| panic!("{engine}, key {key}: {error}"));
+        }
+        assert!(durable.get("durable").await.unwrap().exists() && cache.get("9999").await.unwrap().exists());
     }
-    assert!(durable.get("durable").await.unwrap().exists() && cache.get("9999").await.unwrap().exists());
 }
 
 #[tokio::test]
@@ -235,8 +270,10 @@ async fn redis_out_of_memory_causes_no_errors_and_recovers() {
         sleep(Duration::from_secs(1)).await;
         limit("1mb");
         assert_read_only(&cluster, &watcher).await;
+        wait_for_finding(&cluster, "has reached its maxmemory").await;
         limit("0");
         wait_until_recovered(&cluster, &watcher).await;
+        wait_for_finding(&cluster, "has no memory limit").await;
     };
     let (report, ()) = tokio::join!(run(&client, LOAD, "key"), faults);
     assert_no_errors(&report);
@@ -275,4 +312,46 @@ async fn redis_crash_under_load_causes_no_errors() {
     };
     let (report, ()) = tokio::join!(run(&client, LOAD, "key"), faults);
     assert_no_errors(&report);
+}
+
+#[tokio::test]
+async fn records_that_redis_loses_are_repaired() {
+    if !has_redis() {
+        return;
+    }
+    let cluster = Cluster::start(&["--nodes", "3", "--storage", "redis"]).await;
+    cluster
+        .client()
+        .await
+        .put("key", "apples", PutOptions { w: Some(Consistency::All), ..PutOptions::default() })
+        .await
+        .unwrap();
+    let has_memory_finding = doctor(&cluster).await.iter().any(|finding| finding["finding"] == "memory_low");
+    assert!(!has_memory_finding, "dev must set maxmemory");
+
+    let report = cli(&cluster, "key inspect key").await;
+    let victim = report["nodes"].as_array().unwrap().iter().find(|node| node["id"] == VICTIM_NAME).unwrap();
+    let read_command = victim["redis_command"].as_str().unwrap();
+    let has_record = async || {
+        let printed = output(command("sh", &["-c", read_command])).await;
+        String::from_utf8_lossy(&printed.stdout).contains("apples")
+    };
+    assert!(has_record().await, "{read_command}");
+
+    let send = |line: &str| redis_command(&cluster, VICTIM, line).unwrap();
+    let bucket = read_command.split(' ').find(|argument| argument.starts_with("dm:h:")).unwrap();
+    // This policy evicts only the Redis key with a TTL.
+    for line in [&format!("EXPIRE {bucket} 999"), "CONFIG SET maxmemory-policy volatile-lru", "CONFIG SET maxmemory 1"]
+    {
+        send(line);
+    }
+    wait_for_finding(&cluster, "set maxmemory-policy to noeviction").await;
+    assert!(!has_record().await);
+    for line in ["CONFIG SET maxmemory-policy noeviction", "CONFIG SET maxmemory 1gb"] {
+        send(line);
+    }
+    eventually("the evicted record is back", &has_record).await;
+
+    send("FLUSHALL");
+    eventually("the flushed record is back", &has_record).await;
 }

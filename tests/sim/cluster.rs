@@ -65,6 +65,8 @@ pub(crate) struct Setup {
     pub(crate) out_of_date_after: Option<Duration>,
     /// The sync policy of the simulated disks. `None` selects the memory engine.
     pub(crate) durability: Option<Durability>,
+    /// Stores the data in a simulated Redis server on each disk, instead of in the embedded engine.
+    pub(crate) uses_server: bool,
     /// The size of the value cache of nodes on simulated disks.
     pub(crate) cache_bytes: usize,
     /// Overrides the minimum length of their log files.
@@ -502,6 +504,9 @@ impl Cluster {
         let seed = self.simulation.derive(&format!("disk {number}"));
         let host = self.hosts.entry(number).or_insert_with(|| Host::new(seed, self.setup.limits_memory));
         world.skew(host.skew_ms);
+        if self.setup.uses_server {
+            return Ok(Engine::Memory(host.disk.open_server(identity, &world.env())));
+        }
         host.disk.set_cache(self.setup.cache_bytes);
         if let Some(bytes) = self.setup.log_file_bytes {
             host.disk.set_file_length(bytes);

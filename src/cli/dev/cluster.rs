@@ -233,7 +233,7 @@ impl Cluster {
     /// Starts the redis-server of a node.
     async fn start_redis(&mut self, spec: &Spec, entry: &mut NodeEntry) -> anyhow::Result<()> {
         let durability = settings::values(&spec.settings)?.get("storage.durability").map(ToString::to_string);
-        redis::configure(&self.paths, &entry.id, durability.as_deref())?;
+        redis::configure(&self.paths, &entry.id, durability.as_deref(), spec.nodes.into())?;
         let server = Process::redis(&self.paths, &entry.id, self.program).await?;
         entry.redis_pid = Some(self.add(server));
         Ok(())

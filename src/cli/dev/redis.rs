@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use dynamomini_model::types::NodeName;
+use dynamomini_storage::MemoryProbe;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::process::Command;
@@ -24,6 +25,8 @@ use crate::{limits, provision};
 const PROGRAMS: [&str; 2] = ["redis-server", "valkey-server"];
 /// The maximum length of a Unix socket path.
 const SOCKET_PATH_MAX: usize = 100;
+/// The memory of a host whose operating system does not report it.
+const ASSUMED_MEMORY: u64 = 8 << 30;
 /// The timeout for one command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -49,7 +52,12 @@ pub(super) async fn find() -> anyhow::Result<&'static str> {
 ///
 /// # Errors
 /// Fails if the socket path is too long.
-pub(super) fn configure(paths: &ClusterPaths, name: &NodeName, durability: Option<&str>) -> anyhow::Result<()> {
+pub(super) fn configure(
+    paths: &ClusterPaths,
+    name: &NodeName,
+    durability: Option<&str>,
+    nodes: usize,
+) -> anyhow::Result<()> {
     let dir = paths.redis(name);
     let socket = paths.redis_socket(name);
     let length = OsStr::as_bytes(socket.as_os_str()).len();
@@ -58,8 +66,11 @@ pub(super) fn configure(paths: &ClusterPaths, name: &NodeName, durability: Optio
         bail!("{path_text}: {length} bytes is too long for a Unix socket path; choose a shorter directory with --dir");
     }
     std::fs::create_dir_all(&dir)?;
+    // The servers share half of the memory. The rest is left for their rewrites and for the nodes.
+    let memory = MemoryProbe::system(None).measure().map_or(ASSUMED_MEMORY, |usage| usage.limit);
+    let maxmemory_mib = (memory >> 20) / 2 / nodes.max(1) as u64;
     let text = format!(
-        "# Written by `dynamomini dev` at each start.\n{}logfile {}\n",
+        "# Written by `dynamomini dev` at each start.\n{}maxmemory {maxmemory_mib}mb\nlogfile {}\n",
         provision::redis_config(name, &socket, &dir, matches!(durability, None | Some("every-batch"))),
         provision::redis_string(&paths.redis_log(name)),
     );

@@ -9,6 +9,7 @@ use dynamomini_doctor::{NEVER_HEARD_MS, renewal_deadline};
 use dynamomini_gossip::members::gossip::{GossipSummary, PeerSummary};
 use dynamomini_gossip::members::views;
 use dynamomini_handles::NodeHandles;
+use dynamomini_model::capacity::{Resource, ResourceUsage};
 use dynamomini_model::types::{NodeId, Site};
 use dynamomini_repair::{gc, sync};
 use dynamomini_storage::{MemoryPressure, MemoryReport};
@@ -19,6 +20,7 @@ use dynamomini_wire::examine::{
 };
 use dynamomini_wire::gossip::MemberState;
 use dynamomini_wire::tasks::Task;
+use tokio::time::timeout;
 
 use crate::core::Core;
 use crate::{limits, status, tasks};
@@ -26,6 +28,10 @@ use crate::{limits, status, tasks};
 /// The number of consecutive indirect gossip probes at which a member is reported as having a problem. A probe is
 /// indirect if the response arrived only through another member or over a QUIC stream, instead of in a direct datagram.
 const INDIRECT_PROBES_MIN: u32 = 3;
+/// The share of `maxmemory` from which a Redis server is reported. Caches stay below it.
+const REDIS_MEMORY_PERCENT_WARNING: u64 = 88;
+/// The time for which a report waits for the figures of a Redis server.
+const REDIS_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Builds this node's health report.
 pub(super) async fn build_report(core: &Core) -> NodeReport {
@@ -139,6 +145,14 @@ async fn storage(core: &Core) -> StorageState {
     let health = status::health(core);
     let (health, reason) = health.split_once(": ").unwrap_or((&health, ""));
     let risks = core.replica.risks().await;
+    let mut alerts = storage_alerts(core);
+    // A server that is down has no figures, and has a finding of its own.
+    if core.replica.engine_name() == "redis"
+        && health != "down"
+        && let Ok(Ok(resources)) = timeout(REDIS_QUERY_TIMEOUT, core.replica.resources()).await
+    {
+        alerts.extend(redis_alerts(&resources));
+    }
 
     StorageState {
         engine: core.replica.engine_name().to_owned(),
@@ -147,7 +161,7 @@ async fn storage(core: &Core) -> StorageState {
         keys: size.keys.saturating_sub(size.system),
         bytes: size.bytes,
         corrupt: core.activity.corrupt_records(&core.meters),
-        risks: risks.into_iter().map(|risk| (risk.finding, risk.remedy)).chain(storage_alerts(core)).collect(),
+        risks: risks.into_iter().map(|risk| (risk.finding, risk.remedy)).chain(alerts).collect(),
     }
 }
 
@@ -174,6 +188,35 @@ fn storage_alerts(core: &Core) -> Vec<(String, String)> {
              `dynamomini accept-loss --config FILE --node-data-dir {data_dir}` on the node's host; also check the disk"
         );
         alerts.push((StorageAlert::RecordsLost.encode(evidence), remedy));
+    }
+    alerts
+}
+
+/// Like [`storage_alerts`], for the memory and the disk of a Redis server.
+fn redis_alerts(resources: &[ResourceUsage]) -> Vec<(String, String)> {
+    let find = |resource| resources.iter().find(|usage| usage.resource == resource);
+    let mut alerts = Vec::new();
+    match find(Resource::RedisMemory) {
+        None => {
+            let evidence = "without maxmemory, caches evict nothing and writes continue until the server is killed";
+            let remedy = "set maxmemory to about a third of the host's memory, with CONFIG SET and in redis.conf";
+            alerts.push((StorageAlert::NoMemoryLimit.encode(evidence), remedy.to_owned()));
+        }
+        Some(usage) if usage.used >= usage.limit / 100 * REDIS_MEMORY_PERCENT_WARNING => {
+            let [used, limit] = [usage.used, usage.limit].map(quantity::bytes);
+            let evidence = format!("its Redis server uses {used} of its maxmemory of {limit}");
+            alerts.push((
+                StorageAlert::MemoryLow.encode(&evidence),
+                "raise maxmemory, add nodes, or delete keys".to_owned(),
+            ));
+        }
+        Some(_) => {}
+    }
+    if find(Resource::Disk).is_some_and(|usage| usage.used >= usage.limit) {
+        let evidence =
+            "the data takes more than a third of the space; writes stop at half, so that a rewrite still fits";
+        let remedy = "free up space on the disk of the Redis server, use a larger disk, add nodes, or delete keys";
+        alerts.push((StorageAlert::DiskLow.encode(evidence), remedy.to_owned()));
     }
     alerts
 }

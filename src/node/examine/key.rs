@@ -40,7 +40,12 @@ pub(super) async fn state(base: &NodeHandles, namespace: &Namespace, key: &[u8])
         // This starts the repair of an unreadable record. The reply describes the error.
         drop(base.replica.verify(&storage_key.key, record));
     }
-    Ok(KeyState { content: content(&base.locator, &storage_key, record), hints, wall_ms: base.env.wall_ms() })
+    Ok(KeyState {
+        content: content(&base.locator, &storage_key, record),
+        hints,
+        wall_ms: base.env.wall_ms(),
+        redis_arguments: base.replica.read_command(&storage_key),
+    })
 }
 
 fn content(locator: &KeyLocator, storage_key: &StorageKey, record: Option<bytes::Bytes>) -> KeyContent {

@@ -1,6 +1,6 @@
 //! The classification of Redis errors.
 
-use redis::{ErrorKind, RedisError, ServerErrorKind};
+use redis::{ConnectionAddr, ErrorKind, RedisError, ServerErrorKind};
 
 use crate::StoreError;
 use crate::health::Fault;
@@ -21,6 +21,17 @@ impl Failure {
     pub(super) fn malformed() -> Self {
         let error = StoreError::Corrupt("Redis sent a malformed response".to_owned());
         Self { error, fault: None, disconnects: true }
+    }
+
+    /// Returns the failure of a handshake whose sentinel has been replaced.
+    pub(super) fn lost_claim() -> Self {
+        let message = "the node's ownership marker in Redis changed during the handshake";
+        Self { error: StoreError::Unavailable(message.to_owned()), fault: None, disconnects: true }
+    }
+
+    /// Returns the failure for a server that cannot be used until an operator acts.
+    pub(super) fn down(message: String) -> Self {
+        Self { error: StoreError::Unavailable(message.clone()), fault: Some(Fault::Down(message)), disconnects: true }
     }
 
     pub(super) fn of(error: &RedisError) -> Self {
@@ -66,6 +77,42 @@ const READ_ONLY: [(&str, &str); 3] = [
     ("READONLY", "Redis rejects writes because it has become a replica"),
     ("NOREPLICAS", "Redis rejects writes because it has fewer replicas than min-replicas-to-write"),
 ];
+
+/// Returns the remedy for a failure to connect, or to run the first command.
+pub(super) fn connection_remedy(error: &RedisError, address: &ConnectionAddr) -> &'static str {
+    let message = error.to_string();
+    let says = |texts: &[&str]| texts.iter().any(|text| message.contains(text));
+    let was_dropped = error.is_timeout() || !error.is_connection_refusal() && error.is_connection_dropped();
+    let is_auth_error = error.kind() == ErrorKind::AuthenticationFailed
+        || matches!(error.code(), Some("NOAUTH" | "WRONGPASS" | "NOPERM"))
+        // If SELECT is the first command to be rejected, the client library drops the error code.
+        || says(&["Authentication required", "has no permissions"]);
+
+    match address {
+        _ if is_auth_error => {
+            "check the user name and password, and that the user may run INFO, and SELECT if a database is configured"
+        }
+        _ if error.code() == Some("LOADING") => "the server is loading its data; wait until it has finished",
+        _ if says(&["PEM from file"]) => {
+            "a file in the system's CA store is missing or corrupt; repair it, or set SSL_CERT_FILE to another file"
+        }
+        _ if says(&["UnknownIssuer", "BadSignature"]) => {
+            "the server's certificate has an unknown issuer; set storage.redis.ca to the certificate of its CA"
+        }
+        _ if says(&["not valid for name"]) => {
+            "use a host name in storage.redis.url that the server's certificate lists"
+        }
+        _ if says(&["invalid peer certificate"]) => "renew or replace the server's certificate, and check the clock",
+        ConnectionAddr::TcpTls { .. } if was_dropped || says(&["alert", "corrupt message"]) => {
+            "if the server requires a client certificate, set storage.redis.cert and storage.redis.key to one that it \
+             trusts; if it does not use TLS, start storage.redis.url with redis://"
+        }
+        ConnectionAddr::Tcp(..) if was_dropped || error.kind() == ErrorKind::Parse => {
+            "if the server requires TLS, start storage.redis.url with rediss://; otherwise check that it is running"
+        }
+        _ => "check that the server is running and that the address is correct",
+    }
+}
 
 /// Checks whether the server does not have the script.
 pub(super) fn is_no_script(error: &RedisError) -> bool {

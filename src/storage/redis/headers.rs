@@ -2,11 +2,13 @@
 //! header in a separate hash, and a scan of headers reads that instead.
 //!
 //! A stored header counts only while its record is large, so a small write need not remove it. A large record lacks its
-//! header only if release 0.3.0 or earlier has used the database. The first scan that meets such a record adds the header.
+//! header only after an eviction, or if release 0.3.0 or earlier has used the database.
+//! The first scan that meets such a record adds the header.
 
 use bytes::Bytes;
 use dynamomini_model::types::{Bucket, Epoch};
 
+use crate::redis::disk::Purpose;
 use crate::redis::link::{Link, ServerSession};
 use crate::redis::scripts::stored_header;
 use crate::{ScanPage, StorageKey, StoreError, StoredValue};
@@ -43,7 +45,9 @@ impl Link {
                 missing.push((key.clone(), value.clone()));
             }
         }
-        if missing.is_empty() || self.monitor.fault().is_some() {
+        let bytes = missing.iter().map(|(key, header)| (key.len() + header.len()) as u64).sum::<u64>();
+        if missing.is_empty() || self.monitor.fault().is_some() || self.admit(2 * bytes, Purpose::Values).await.is_err()
+        {
             return;
         }
 

@@ -2,13 +2,15 @@
 //!
 //! A session starts with a handshake:
 //!
-//! 1. Read the server's information and the [sentinel](super::sentinel), a stored value that identifies the database's
-//!    owner and epoch.
-//! 2. Compare the sentinel and the write count with the expected ones, and renew the epoch if data was lost.
+//! 1. Check the server's settings, and read the [sentinel](super::sentinel), a stored value that identifies the
+//!    database's owner and epoch.
+//! 2. Compare the sentinel and the write count with the expected ones, and [audit](super::audit) the buckets. Renew the
+//!    epoch if data was lost.
 //! 3. Rewrite the sentinel with a higher fencing token, which invalidates all commands of earlier sessions.
 //!
-//! A session ends on a disconnect, a timeout or a sentinel mismatch. The next command starts a new one.
+//! A session ends on a disconnect, a timeout, an eviction or a sentinel mismatch. The next command starts a new one.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -19,13 +21,15 @@ use dynamomini_model::types::Epoch;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, Client, ClientTlsConfig, IntoConnectionInfo, TlsCertificates};
+use redis::{AsyncConnectionConfig, Client, ClientTlsConfig, ConnectionAddr, IntoConnectionInfo, TlsCertificates};
 use tokio::time::Instant;
 
 use crate::epoch::{SavedPosition, StoragePosition};
 use crate::health::{Fault, HealthMonitor};
 use crate::position_file::PositionFile;
-use crate::redis::failure::{Failure, is_no_script};
+use crate::redis::audit::{RECORDS_MISSING, audit};
+use crate::redis::disk::{DiskBudget, DiskSpace};
+use crate::redis::failure::{Failure, connection_remedy, is_no_script};
 use crate::redis::scripts;
 use crate::redis::scripts::{Guard, Meta, Reply, Scripts};
 use crate::redis::sentinel::{Comparison, Sentinel};
@@ -42,6 +46,8 @@ pub(super) struct Dialer {
     settings: AsyncConnectionConfig,
     /// A description for use in messages, without credentials.
     pub(super) name: String,
+    /// Whether the address belongs to this host.
+    pub(super) is_local: bool,
 }
 
 impl Dialer {
@@ -50,13 +56,50 @@ impl Dialer {
         let info = client.get_connection_info();
         let name = format!("Redis at {}, database {}", info.addr(), info.redis_settings().db());
 
+        let is_local = match info.addr() {
+            ConnectionAddr::Tcp(host, _) | ConnectionAddr::TcpTls { host, .. } => {
+                host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+            }
+            _ => true,
+        };
+
         let settings = AsyncConnectionConfig::new()
             .set_connection_timeout(Some(config.connect_timeout))
             .set_response_timeout(Some(config.response_timeout));
-        Ok(Self { config: config.clone(), client: Mutex::new(client), settings, name })
+        Ok(Self { config: config.clone(), client: Mutex::new(client), settings, name, is_local })
     }
 
-    pub(super) async fn connect(&self) -> Result<MultiplexedConnection, redis::RedisError> {
+    /// Connects, and queries the server.
+    pub(super) async fn dial(&self) -> Result<(MultiplexedConnection, ServerInfo), OpenError> {
+        let dial = async {
+            let mut connection = self.connect().await?;
+            let server = ServerInfo::query(&mut connection).await?;
+            Ok((connection, server))
+        };
+        dial.await.map_err(|error: redis::RedisError| {
+            let remedy = connection_remedy(&error, self.client.lock().get_connection_info().addr());
+            OpenError::Unreachable { what: self.name.clone(), reason: error.to_string(), remedy: remedy.to_owned() }
+        })
+    }
+
+    /// Returns the arguments with which `redis-cli` reaches the database, apart from credentials and certificates.
+    pub(super) fn cli_arguments(&self) -> Vec<String> {
+        let client = self.client.lock();
+        let info = client.get_connection_info();
+        let mut arguments = match info.addr() {
+            ConnectionAddr::Tcp(host, port) => vec!["-h".to_owned(), host.clone(), "-p".to_owned(), port.to_string()],
+            ConnectionAddr::TcpTls { host, port, .. } => {
+                vec!["--tls".to_owned(), "-h".to_owned(), host.clone(), "-p".to_owned(), port.to_string()]
+            }
+            socket => vec!["-s".to_owned(), socket.to_string()],
+        };
+        if info.redis_settings().db() != 0 {
+            arguments.extend(["-n".to_owned(), info.redis_settings().db().to_string()]);
+        }
+        arguments
+    }
+
+    async fn connect(&self) -> Result<MultiplexedConnection, redis::RedisError> {
         let client = self.client();
         client.get_multiplexed_async_connection_with_config(&self.settings).await
     }
@@ -99,7 +142,7 @@ fn client(config: &RedisConfig, password: Option<&str>, tls: &RedisTls) -> Resul
 
     let tcp = info.tcp_settings().clone().set_nodelay(true);
     let info = info.set_redis_settings(login).set_tcp_settings(tcp);
-    let encrypted = matches!(info.addr(), redis::ConnectionAddr::TcpTls { .. });
+    let encrypted = matches!(info.addr(), ConnectionAddr::TcpTls { .. });
     let certificates = TlsCertificates {
         root_cert: tls.ca.clone(),
         client_tls: tls.identity.as_ref().map(|identity| ClientTlsConfig {
@@ -139,6 +182,8 @@ pub(super) struct ServerSession {
     /// The encoded sentinel.
     sentinel: Arc<str>,
     fencing_token: u64,
+    /// The server's count of evicted keys before the handshake's audit.
+    pub(super) evicted: u64,
     /// The highest write count seen in any response. Every write increments the write count in the database, so a lower
     /// count reveals a rollback.
     highest_commits: Arc<AtomicU64>,
@@ -171,7 +216,7 @@ impl ServerSession {
     }
 }
 
-async fn run(
+pub(super) async fn run(
     connection: &mut MultiplexedConnection,
     scripts: &Scripts,
     cmd: &redis::Cmd,
@@ -201,6 +246,7 @@ pub(super) struct Link {
     pub(super) session: Mutex<Option<ServerSession>>,
     /// The restrictions that follow from the latest measurement of the server's memory.
     pub(super) memory: Mutex<MemoryState>,
+    pub(super) disk: Mutex<DiskBudget>,
     /// Serializes writes.
     pub(super) write_lock: tokio::sync::Mutex<()>,
     /// The number of batches that callers have started to write.
@@ -333,21 +379,22 @@ impl Link {
         state: &mut ReconnectState,
         renew: Option<&'static str>,
     ) -> Result<(ServerSession, bool), Failure> {
-        let failure = |error: redis::RedisError| Failure::of(&error);
-        let mut connection = self.dialer.connect().await.map_err(failure)?;
-        let server = ServerInfo::query(&mut connection).await.map_err(failure)?;
+        let (mut connection, server) = self.dialer.dial().await.map_err(|error| Failure::down(error.to_string()))?;
+        server.check_settings(&self.dialer.name).map_err(|error| Failure::down(error.to_string()))?;
+        let damage = audit(&mut connection, &self.scripts).await?;
         let meta = query_meta(&mut connection, &self.scripts).await?;
         let highest_commits = state.highest_commits.load(Ordering::Acquire);
 
         let (renewal_reason, has_lost_data) =
             match state.sentinel.compare(meta.sentinel.as_deref(), meta.commits, highest_commits) {
+                Comparison::Intact if damage.is_some() => (Some(RECORDS_MISSING), true),
                 Comparison::Intact => (renew, false),
                 Comparison::Lost(reason) => (Some(reason), true),
                 Comparison::Foreign(reason) => {
-                    let message = format!("{} no longer belongs to this node: {reason}", self.dialer.name);
-                    let error = StoreError::Unavailable(message.clone());
-                    let fault = Some(Fault::Down(message));
-                    return Err(Failure { error, fault, disconnects: true });
+                    return Err(Failure::down(format!(
+                        "{} no longer belongs to this node: {reason}",
+                        self.dialer.name
+                    )));
                 }
             };
 
@@ -361,7 +408,10 @@ impl Link {
         // Never reuse this fencing token, even if writing the sentinel fails, because the server may still apply that
         // write later.
         state.sentinel.fencing_token = new.fencing_token;
-        let claimed = claim(&mut connection, &self.scripts, &meta, &new, highest_commits).await;
+        let claimed = match self.watch_disk(&server).await.filter(DiskSpace::is_exhausted) {
+            Some(space) => Err(space.failure()),
+            None => claim(&mut connection, &self.scripts, &meta, &new, highest_commits).await,
+        };
         let (sentinel, writable, commits) = match claimed {
             Ok(commits) => (new.to_string(), true, commits),
             Err(failure) if renewal_reason.is_none() && rejects_writes(&failure) => {
@@ -372,6 +422,10 @@ impl Link {
             Err(failure) => return Err(failure),
         };
 
+        if let Some(damage) = damage {
+            debug_assert!(writable && has_lost_data, "damage must start a new epoch");
+            damage.repair(&mut connection, &self.scripts, &sentinel).await?;
+        }
         if let Some(reason) = renewal_reason {
             state.sentinel.epoch = new.epoch;
             // Late responses from the old session may carry higher write counts. Those counts must not affect the new
@@ -402,6 +456,7 @@ impl Link {
                 writable,
                 sentinel: sentinel.into(),
                 fencing_token,
+                evicted: state.server.evicted(),
                 highest_commits,
                 cache,
                 watch,
@@ -436,11 +491,7 @@ pub(super) async fn claim(
 
     match scripts::read_reply(response, |_| Some(())) {
         Some(Reply::Done(commits, ())) => Ok(commits),
-        Some(Reply::Stale) => {
-            let error =
-                StoreError::Unavailable("the node's ownership marker in Redis changed during the handshake".to_owned());
-            Err(Failure { error, fault: None, disconnects: true })
-        }
+        Some(Reply::Stale) => Err(Failure::lost_claim()),
         None => Err(Failure::malformed()),
     }
 }

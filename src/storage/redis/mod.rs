@@ -9,6 +9,8 @@
 //! |---|---|
 //! | `open`, `server` | startup, and validation of the server's configuration |
 //! | `link`, `sentinel` | connections, sessions and fencing |
+//! | `audit` | the detection of evicted records |
+//! | `disk` | the free space of a local server |
 //! | `scripts` | the key layout and the Lua scripts |
 //! | `write`, `write_cache` | the write path |
 //! | `headers` | reads that do not need the values |
@@ -17,6 +19,8 @@
 //! The background task that the `redis` crate spawns for each connection is not managed by the engine's `Env`. That
 //! task ends when its connection is dropped.
 
+mod audit;
+mod disk;
 mod failure;
 mod headers;
 mod link;
@@ -44,13 +48,14 @@ use futures_util::future::join;
 use tokio::time::MissedTickBehavior;
 
 use crate::health::Fault;
+use crate::redis::disk::{Purpose, appended_bytes};
 use crate::redis::failure::Failure;
 use crate::redis::link::{Link, ServerSession};
 use crate::redis::scripts::Reply;
 use crate::redis::server::ServerInfo;
 use crate::{
     Health, MemoryState, Mutation, OpenError, RedisConfig, ScanPage, ScanRange, Shortage, StorageKey, StoreError,
-    StoreIdentity, StoreSize, StoredValue, Warning, WriteOptions, limits,
+    StoreIdentity, StoreSize, StoredValue, Warning, WriteOptions, limits, stores_values,
 };
 
 /// The maximum time that `close` waits for the monitoring task to finish.
@@ -149,7 +154,16 @@ impl Redis {
         self.link.current_session().map_or(0, |session| session.cache().largest_value_bytes())
     }
 
-    /// Writes a batch. Like the embedded engine, a full server still accepts a batch that only deletes records.
+    /// Returns the arguments of a `redis-cli` command that reads a record.
+    pub(super) fn read_command(&self, storage_key: &StorageKey) -> Vec<String> {
+        let mut arguments = self.link.dialer.cli_arguments();
+        let hash = quote_for_cli(self.link.scripts.hash_key(storage_key.bucket).as_bytes());
+        arguments.extend(["--quoted-input".to_owned(), "HGET".to_owned(), hash, quote_for_cli(&storage_key.key)]);
+        arguments
+    }
+
+    /// Writes a batch. Like the embedded engine, a full server still accepts a batch that only deletes records or updates
+    /// system records.
     pub(super) async fn write(
         &self,
         epoch: Epoch,
@@ -157,48 +171,46 @@ impl Redis {
         headers: &[usize],
         options: WriteOptions,
     ) -> Result<(), StoreError> {
-        let write = self.link.write(Some(epoch), &batch, options.is_checked);
+        let bytes = appended_bytes(&batch);
+        let write = async {
+            self.link.admit(bytes, Purpose::Values).await?;
+            self.link.write(Some(epoch), &batch, options.is_checked).await
+        };
         let (written, ()) = join(write, self.link.sample_load()).await;
         if !matches!(written, Err(StoreError::Full(_))) {
             return written;
         }
 
+        let adds_nothing = !stores_values(&batch, headers) && self.changes_existing_records(&batch).await?;
+        if !(adds_nothing || options.uses_reserve && self.reserve_bytes().await? > 0) {
+            return written;
+        }
+        self.link.admit(bytes, Purpose::Removal).await?;
         // Redis does not enforce `maxmemory` in a script that has already written, and always allows a delete. No record
         // has an empty key, so deleting that key changes nothing.
-        let slot = match self.find_deleted(&batch, headers).await? {
-            Some(slot) => slot,
-            None if options.uses_reserve && self.reserve_bytes().await? > 0 => {
-                StorageKey { bucket: Bucket::SYSTEM, key: Bytes::new() }
-            }
-            None => return written,
-        };
-        batch.insert(0, Mutation::Delete { slot });
+        batch.insert(0, Mutation::Delete { slot: StorageKey { bucket: Bucket::SYSTEM, key: Bytes::new() } });
         self.link.write(Some(epoch), &batch, options.is_checked).await
     }
 
     pub(super) async fn reserve_bytes(&self) -> Result<u64, StoreError> {
-        match self.link.monitor.fault() {
-            Some(Fault::ReadOnly(_) | Fault::Down(_)) => Ok(0),
-            _ => Ok(self.measure_memory().await?.reserve_bytes()),
+        if matches!(self.link.monitor.fault(), Some(Fault::ReadOnly(_) | Fault::Down(_))) {
+            return Ok(0);
         }
+        let disk = self.link.measure_disk().await?.map_or(u64::MAX, |space| space.room_for(Purpose::Removal));
+        Ok(self.measure_memory().await?.reserve_bytes().min(disk))
     }
 
-    /// Returns the key of a record that the batch removes, or replaces with a tombstone. Returns `None` if there is no such
-    /// record, or if the batch stores a value.
-    async fn find_deleted(&self, batch: &[Mutation], headers: &[usize]) -> Result<Option<StorageKey>, StoreError> {
-        let mut keys = Vec::new();
-        for (position, mutation) in batch.iter().enumerate() {
-            match mutation {
-                Mutation::Put { slot, .. } if slot.bucket == Bucket::SYSTEM => {}
-                Mutation::Put { value, .. } if headers.get(position) != Some(&value.len()) => return Ok(None),
-                Mutation::Put { slot, .. } | Mutation::Delete { slot } => keys.push(slot.clone()),
-            }
+    /// Checks whether a batch without values puts nothing, or changes a record that exists. System records count only in a
+    /// batch that has no other records.
+    async fn changes_existing_records(&self, batch: &[Mutation]) -> Result<bool, StoreError> {
+        if batch.iter().all(|mutation| matches!(mutation, Mutation::Delete { .. })) {
+            return Ok(!batch.is_empty());
         }
-        if keys.is_empty() {
-            return Ok(None);
+        let mut keys: Vec<StorageKey> = batch.iter().map(|mutation| mutation.storage_key().clone()).collect();
+        if keys.iter().any(|key| key.bucket != Bucket::SYSTEM) {
+            keys.retain(|key| key.bucket != Bucket::SYSTEM);
         }
-        let stored = self.link.get_many(&keys).await?;
-        Ok(keys.into_iter().zip(stored).find_map(|(key, stored)| stored.value.map(|_| key)))
+        Ok(self.link.get_many(&keys).await?.iter().any(|stored| stored.value.is_some()))
     }
 
     pub(super) async fn get_headers(
@@ -218,6 +230,7 @@ impl Redis {
     }
 
     pub(super) async fn delete_bucket(&self, bucket: Bucket) -> Result<u64, StoreError> {
+        self.link.admit(appended_bytes(&[]), Purpose::Removal).await?;
         let _write_lock = self.link.write_lock.lock().await;
         let command = |session: &ServerSession| {
             session.begin_write(&[]);
@@ -237,7 +250,8 @@ impl Redis {
     }
 
     pub(super) async fn shortage(&self) -> Result<Shortage, StoreError> {
-        Ok(Shortage { index_bytes: 0, record_bytes: self.measure_memory().await?.excess_memory() })
+        let disk = self.link.measure_disk().await?.map_or(0, |space| space.excess_bytes());
+        Ok(Shortage { index_bytes: 0, record_bytes: self.measure_memory().await?.excess_memory().max(disk) })
     }
 
     pub(super) async fn memory_left(&self) -> Result<Option<u64>, StoreError> {
@@ -252,12 +266,13 @@ impl Redis {
             limit,
             file_system: None,
         };
-        Ok(server.memory_limit().map(usage).into_iter().collect())
+        let disk = self.link.measure_disk().await?.map(|space| space.usage());
+        Ok(server.memory_limit().map(usage).into_iter().chain(disk).collect())
     }
 
     async fn measure_memory(&self) -> Result<ServerInfo, StoreError> {
         let session = self.link.session().await?;
-        let server = ServerInfo::query_memory(&mut session.connection.clone()).await;
+        let server = ServerInfo::query_sections(&mut session.connection.clone(), &["memory"]).await;
         let server = server.map_err(|error| self.link.handle_failure(&session, Failure::of(&error)))?;
         self.link.record_memory(&server);
         Ok(server)
@@ -401,9 +416,17 @@ impl Link {
         }
     }
 
-    /// Checks that the database is reachable and still belongs to this node. After a fault, also checks whether the
-    /// database accepts writes again.
+    /// Checks that the database is reachable, still belongs to this node and has lost no records. After a fault, also checks
+    /// whether the database accepts writes again.
     async fn check_health(&self) {
+        if let Some(mut session) = self.current_session()
+            && let Ok(server) = ServerInfo::query_sections(&mut session.connection, &["stats"]).await
+            && server.evicted() != session.evicted
+        {
+            // The next handshake finds out whether the evicted keys were ours.
+            self.end_session(&session);
+        }
+
         let fault = match self.get_many(&[]).await {
             Ok(_) => self.monitor.fault(),
             // The error has already been reported. The next call handles a changed epoch.
@@ -421,20 +444,24 @@ impl Link {
             return;
         }
 
-        if self.write(None, &[], false).await.is_ok() {
+        if self.admit(appended_bytes(&[]), Purpose::Values).await.is_ok() && self.write(None, &[], false).await.is_ok()
+        {
             self.monitor.report(None);
         }
     }
 
     /// Reloads the server's configuration and statistics, and saves the position file.
-    async fn refresh_server_info(&self, evicted: &mut Option<u64>) {
+    async fn refresh_server_info(&self) {
         let Ok(mut session) = self.session().await else { return };
         let Ok(server) = ServerInfo::query(&mut session.connection).await else { return };
         self.record_memory(&server);
 
-        let losing = server.losing_data(evicted.unwrap_or_else(|| server.evicted()));
-        *evicted = Some(server.evicted());
-        match (losing, self.monitor.fault()) {
+        if self.watch_disk(&server).await.is_some_and(|space| space.room_for(Purpose::Values) == 0) {
+            // An idle node must report a full disk too. The error is that report.
+            drop(self.admit(appended_bytes(&[]), Purpose::Values).await);
+        }
+
+        match (server.losing_data(), self.monitor.fault()) {
             (Some(reason), None | Some(Fault::LosingData(_))) => self.monitor.report(Some(Fault::LosingData(reason))),
             (None, Some(Fault::LosingData(_))) => self.monitor.report(None),
             _ => {}
@@ -452,6 +479,14 @@ impl Link {
     }
 }
 
+/// Encodes an argument for `redis-cli --quoted-input`.
+fn quote_for_cli(bytes: &[u8]) -> String {
+    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b":_-./".contains(byte);
+    let encode = |byte: &u8| if is_plain(byte) { char::from(*byte).to_string() } else { format!("\\x{byte:02x}") };
+    let text: String = bytes.iter().map(encode).collect();
+    if bytes.iter().all(is_plain) { text } else { format!("\"{text}\"") }
+}
+
 /// Monitors the server until the store is dropped or the scope is stopped.
 async fn monitor(link: Weak<Link>, env: Env) {
     let timer = |period| {
@@ -462,7 +497,6 @@ async fn monitor(link: Weak<Link>, env: Env) {
 
     let mut health_timer = timer(limits::STORE_MAINTENANCE_INTERVAL);
     let mut refresh_timer = timer(limits::REDIS_CHECK_INTERVAL);
-    let mut evicted = None;
 
     loop {
         let should_refresh = tokio::select! {
@@ -475,7 +509,7 @@ async fn monitor(link: Weak<Link>, env: Env) {
         let Some(link) = link.upgrade() else { return };
         let epoch = link.epoch();
         if should_refresh {
-            link.refresh_server_info(&mut evicted).await;
+            link.refresh_server_info().await;
         } else {
             link.check_health().await;
         }

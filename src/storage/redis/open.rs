@@ -7,23 +7,22 @@ use dynamomini_common::env::Env;
 use dynamomini_model::hash::ClusterHash;
 use parking_lot::Mutex;
 use rand::RngExt;
-use redis::{ErrorKind, RedisError};
 
 use crate::epoch::{SavedPosition, StoragePosition};
 use crate::health::HealthMonitor;
 use crate::position_file::{PositionFile, PositionFileState};
 use crate::redis::failure::Failure;
-use crate::redis::link;
 use crate::redis::link::{Dialer, Link, ReconnectState};
 use crate::redis::scripts::{Meta, Scripts};
 use crate::redis::sentinel::Sentinel;
 use crate::redis::server::ServerInfo;
+use crate::redis::{disk, link};
 use crate::{OpenError, RedisConfig, StoreIdentity, Warning, epoch, limits};
 
 /// The maximum length of the key prefix.
 const PREFIX_MAX: usize = 64;
 
-/// Opens the node's database. No session is started until the engine is first used.
+/// Opens the node's database.
 pub(super) async fn open(
     config: &RedisConfig,
     identity: &StoreIdentity,
@@ -36,10 +35,13 @@ pub(super) async fn open(
     let dialer = Dialer::new(config)?;
     let scripts = Scripts::new(&config.key_prefix, identity.buckets);
     let name = dialer.name.clone();
-    let mut connection = dialer.connect().await.map_err(|error| unreachable(&name, &error))?;
-    let server = ServerInfo::query(&mut connection).await.map_err(|error| unreachable(&name, &error))?;
+    let (mut connection, server) = dialer.dial().await?;
     server.check(&name)?;
     let mut warnings = server.warnings();
+    if server.memory_limit().is_none() {
+        let finding = format!("{name} has no maxmemory, so nothing keeps it from running out of memory");
+        warnings.push(Warning::new(finding, "set maxmemory to about a third of the host's memory"));
+    }
 
     let open_error = |failure: Failure| OpenError::Unreachable {
         what: name.clone(),
@@ -64,6 +66,10 @@ pub(super) async fn open(
 
     let (sentinel, renewed) = next_sentinel(found.as_ref(), &meta, &state, &server, identity, env);
     warnings.extend(renewed);
+    if let Some((_, space)) = disk::locate(&dialer, &server, env).await.filter(|(_, space)| space.is_exhausted()) {
+        let reason = space.failure().error.to_string();
+        return Err(OpenError::Unreachable { what: name, reason, remedy: "free some space on that disk".to_owned() });
+    }
     let commits =
         link::claim(&mut connection, &scripts, &meta, &sentinel, saved_commits(&state)).await.map_err(open_error)?;
 
@@ -83,6 +89,7 @@ pub(super) async fn open(
         had_unclean_shutdown: matches!(&state, PositionFileState::Valid(saved) if !saved.clean),
         session: Mutex::new(None),
         memory: Mutex::default(),
+        disk: Mutex::default(),
         write_lock: tokio::sync::Mutex::new(()),
         batches: AtomicU64::new(0),
         cache_bytes: config.cache_bytes,
@@ -91,6 +98,8 @@ pub(super) async fn open(
 
     let saved = link.save_position(&*link.state.lock().await, false).await;
     saved.map_err(|error| OpenError::File { path: config.state_file.clone(), error })?;
+    // The handshake audits the buckets. Its new epoch must be known before the node decides whether to trust the store.
+    link.session().await.map_err(|error| open_error(Failure { error, fault: None, disconnects: true }))?;
     Ok((link, warnings))
 }
 
@@ -144,23 +153,4 @@ fn next_sentinel(
 
 fn saved_commits(state: &PositionFileState) -> u64 {
     if let PositionFileState::Valid(saved) = state { saved.position.commits } else { 0 }
-}
-
-fn unreachable(name: &str, error: &RedisError) -> OpenError {
-    let is_auth_error = error.kind() == ErrorKind::AuthenticationFailed
-        || matches!(error.code(), Some("NOAUTH" | "WRONGPASS" | "NOPERM"))
-        // If SELECT is the first command to be rejected, the client library drops the error code.
-        || ["Authentication required", "has no permissions"].iter().any(|text| error.to_string().contains(text));
-
-    let remedy = if is_auth_error {
-        "check the user name and password, and that the user may run INFO, and SELECT if a database is \
-             configured"
-    } else if error.code() == Some("LOADING") {
-        "the server is loading its data; wait until it has finished"
-    } else if error.to_string().contains("PEM from file") {
-        "a file in the system's CA store is missing or corrupt; repair it, or set SSL_CERT_FILE to another file"
-    } else {
-        "check that the server is running and that the address is correct"
-    };
-    OpenError::Unreachable { what: name.to_owned(), reason: error.to_string(), remedy: remedy.to_owned() }
 }

@@ -123,6 +123,35 @@ redis.call('HSET', KEYS[1], 'id', ARGV[2], 'headers_id', ARGV[2], 'seq', string.
 return {0, seq}
 ";
 
+/// Compares the sizes of the buckets. `ARGV[1]` is the key prefix, and the other arguments are the buckets. Returns 1 if the
+/// record count is right and otherwise 0, followed by the buckets whose hash and sorted set differ in size.
+const AUDIT: &str = r"
+local result, total = {0}, 0
+for i = 2, #ARGV do
+  local records = redis.call('HLEN', ARGV[1] .. 'h:' .. ARGV[i])
+  if records ~= redis.call('ZCARD', ARGV[1] .. 'z:' .. ARGV[i]) then result[#result + 1] = ARGV[i] end
+  total = total + records
+end
+if total == tonumber(redis.call('HGET', KEYS[1], 'keys') or '0') then result[1] = 1 end
+return result
+";
+
+/// Rebuilds the sorted set of a bucket from its hash, and drops its headers.
+const REINDEX: &str = r"
+redis.call('UNLINK', KEYS[3], KEYS[2] .. headers_suffix)
+for _, name in ipairs(redis.call('HKEYS', KEYS[2])) do redis.call('ZADD', KEYS[3], 0, name) end
+return {0, tonumber(meta[2] or '0')}
+";
+
+/// Corrects the record count. `ARGV[3]` onwards are like the arguments of [`AUDIT`]. [`CLAIM`] explains the `HDEL`.
+const RECOUNT: &str = r"
+local total = 0
+for i = 4, #ARGV do total = total + redis.call('HLEN', ARGV[3] .. 'h:' .. ARGV[i]) end
+redis.call('HDEL', KEYS[1], '')
+redis.call('HSET', KEYS[1], 'keys', string.format('%.0f', total))
+return {0, tonumber(meta[2] or '0')}
+";
+
 /// The maximum byte limit of a scan. Lua numbers are floating point, so the limit must be exactly representable.
 const SCAN_BYTES_MAX: usize = 1 << 40;
 
@@ -137,6 +166,9 @@ pub(super) struct Scripts {
     add_headers: Script,
     pub(super) drop: Script,
     pub(super) claim: Script,
+    audit: Script,
+    reindex: Script,
+    recount: Script,
 }
 
 /// The expected state of the database. A script does nothing if the actual state differs.
@@ -167,6 +199,9 @@ impl Scripts {
             add_headers: Script::new(&source(GUARD, ADD_HEADERS)),
             drop: Script::new(&source(GUARD, DROP)),
             claim: Script::new(&source("", CLAIM)),
+            audit: Script::new(&source("", AUDIT)),
+            reindex: Script::new(&source(GUARD, REINDEX)),
+            recount: Script::new(&source(GUARD, RECOUNT)),
         }
     }
 
@@ -249,6 +284,29 @@ impl Scripts {
         cmd
     }
 
+    pub(super) fn audit(&self) -> Cmd {
+        let mut cmd = evalsha(&self.audit, 1);
+        cmd.arg(&self.meta).arg(&self.prefix).arg(self.all_buckets());
+        cmd
+    }
+
+    pub(super) fn reindex(&self, guard: Guard<'_>, bucket: Bucket) -> Cmd {
+        let mut cmd = evalsha(&self.reindex, 3);
+        cmd.arg(&self.meta).arg(self.hash_key(bucket)).arg(self.sorted_set_key(bucket));
+        cmd.arg(guard.sentinel).arg(guard.min_commits);
+        cmd
+    }
+
+    pub(super) fn recount(&self, guard: Guard<'_>) -> Cmd {
+        let mut cmd = evalsha(&self.recount, 1);
+        cmd.arg(&self.meta).arg(guard.sentinel).arg(guard.min_commits).arg(&self.prefix).arg(self.all_buckets());
+        cmd
+    }
+
+    fn all_buckets(&self) -> Vec<String> {
+        self.buckets.buckets().chain([Bucket::SYSTEM]).map(|bucket| bucket.to_string()).collect()
+    }
+
     /// Reads the records and then the sentinel. If the sentinel still matches, the session was valid during all the
     /// reads.
     pub(super) fn get_many<'a>(&self, storage_keys: impl Iterator<Item = &'a StorageKey>) -> Pipeline {
@@ -319,13 +377,14 @@ impl Scripts {
     /// Loads all scripts.
     pub(super) fn load(&self) -> Pipeline {
         let mut pipeline = redis::pipe();
-        for (guard, body) in [(GUARD, WRITE), (GUARD, SCAN), (GUARD, ADD_HEADERS), (GUARD, DROP), ("", CLAIM)] {
-            pipeline.cmd("SCRIPT").arg("LOAD").arg(source(guard, body)).ignore();
+        let guarded = [WRITE, SCAN, ADD_HEADERS, DROP, REINDEX, RECOUNT].map(|body| source(GUARD, body));
+        for source in guarded.into_iter().chain([CLAIM, AUDIT].map(|body| source("", body))) {
+            pipeline.cmd("SCRIPT").arg("LOAD").arg(source).ignore();
         }
         pipeline
     }
 
-    fn hash_key(&self, bucket: Bucket) -> String {
+    pub(super) fn hash_key(&self, bucket: Bucket) -> String {
         format!("{}h:{bucket}", self.prefix)
     }
 

@@ -3,6 +3,7 @@
 //! The information comes from `INFO` and, if the server permits it, from `CONFIG GET`.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use redis::RedisError;
 use redis::aio::MultiplexedConnection;
@@ -18,6 +19,30 @@ pub(super) struct ServerInfo {
     pub(super) database_keys: u64,
 }
 
+/// The settings that the engine reads.
+const SETTINGS: [&str; 8] = [
+    "maxmemory-policy",
+    "appendonly",
+    "appendfsync",
+    "no-appendfsync-on-rewrite",
+    "save",
+    "dir",
+    "appenddirname",
+    "appendfilename",
+];
+
+/// The state of a server's append-only file. Sizes are in bytes.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct AppendOnlyFile {
+    pub(super) size: u64,
+    /// The size after the last rewrite, or at startup.
+    pub(super) base_size: u64,
+    /// The memory of the data that the file describes.
+    pub(super) used_memory: u64,
+    /// Whether a rewrite is running or about to start.
+    pub(super) is_rewriting: bool,
+}
+
 impl ServerInfo {
     /// Queries the server.
     pub(super) async fn query(connection: &mut MultiplexedConnection) -> Result<Self, RedisError> {
@@ -27,7 +52,7 @@ impl ServerInfo {
 
         let mut config = BTreeMap::new();
         // Redis 6 accepts only one pattern per command.
-        for name in ["maxmemory-policy", "appendonly", "appendfsync", "no-appendfsync-on-rewrite", "save"] {
+        for name in SETTINGS {
             let response: Result<Vec<String>, _> =
                 redis::cmd("CONFIG").arg("GET").arg(name).query_async(connection).await;
             match response {
@@ -41,10 +66,33 @@ impl ServerInfo {
         Ok(server)
     }
 
-    /// Queries only the server's memory statistics.
-    pub(super) async fn query_memory(connection: &mut MultiplexedConnection) -> Result<Self, RedisError> {
-        let info: String = redis::cmd("INFO").arg("memory").query_async(connection).await?;
-        Ok(Self { info: parse_info(&info), ..Self::default() })
+    /// Queries only some sections of the statistics. Redis 6 accepts only one section per command.
+    pub(super) async fn query_sections(
+        connection: &mut MultiplexedConnection,
+        sections: &[&str],
+    ) -> Result<Self, RedisError> {
+        let mut pipeline = redis::pipe();
+        for section in sections {
+            pipeline.cmd("INFO").arg(section);
+        }
+        let texts: Vec<String> = pipeline.query_async(connection).await?;
+        Ok(Self { info: parse_info(&texts.concat()), ..Self::default() })
+    }
+
+    /// Returns the state of the append-only file, if the server has one.
+    pub(super) fn append_only_file(&self) -> Option<AppendOnlyFile> {
+        Some(AppendOnlyFile {
+            size: self.info("aof_current_size").parse().ok()?,
+            base_size: self.info("aof_base_size").parse().ok()?,
+            used_memory: self.used_memory().saturating_sub(self.info("used_memory_startup").parse().unwrap_or(0)),
+            is_rewriting: self.info("aof_rewrite_in_progress") == "1" || self.info("aof_rewrite_scheduled") == "1",
+        })
+    }
+
+    /// Returns the server's directory, and the name of the append-only file or directory in it.
+    pub(super) fn append_only_path(&self) -> Option<(&Path, &str)> {
+        let name = self.config("appenddirname").or_else(|| self.config("appendfilename"));
+        Some((Path::new(self.config("dir")?), name.unwrap_or("appendonly.aof")))
     }
 
     /// Returns the server's run ID, which changes with every restart.
@@ -100,12 +148,10 @@ impl ServerInfo {
         }
     }
 
-    /// Returns the reason why the server may be losing data, if any. `evicted` is the eviction count at the last check.
-    pub(super) fn losing_data(&self, evicted: u64) -> Option<String> {
+    /// Returns the reason why the server may be losing data, if any.
+    pub(super) fn losing_data(&self) -> Option<String> {
         let policy = self.policy();
-        if self.evicted() > evicted {
-            Some(format!("Redis is evicting records (maxmemory-policy {policy}); set the policy to noeviction"))
-        } else if policy != "noeviction" && !policy.is_empty() {
+        if policy != "noeviction" && !policy.is_empty() {
             Some(format!("Redis may evict records (maxmemory-policy {policy}); set the policy to noeviction"))
         } else if self.info("aof_enabled") == "1" && self.info("aof_last_write_status") == "err" {
             Some("Redis cannot write its append-only file; check its log and its disk".to_owned())
@@ -121,20 +167,27 @@ impl ServerInfo {
 
     /// Rejects a server that is unsupported or would lose data. `what` describes the server.
     pub(super) fn check(&self, what: &str) -> Result<(), OpenError> {
+        self.check_settings(what)?;
+        if self.info("role") == "master" {
+            return Ok(());
+        }
+        let reason = "it is a replica of another server".to_owned();
+        Err(OpenError::Unreachable {
+            what: what.to_owned(),
+            reason,
+            remedy: "give each node its own server".to_owned(),
+        })
+    }
+
+    /// Like [`Self::check`], but accepts a replica. A running node can still read from a server that has become one.
+    pub(super) fn check_settings(&self, what: &str) -> Result<(), OpenError> {
         let unsupported = |reason: String, remedy: &str| {
             Err(OpenError::Unsuitable { what: what.to_owned(), reason, remedy: remedy.to_owned() })
-        };
-        // An administrator can fix these conditions at run time, so a starting node waits and retries.
-        let retryable = |reason: String, remedy: &str| {
-            Err(OpenError::Unreachable { what: what.to_owned(), reason, remedy: remedy.to_owned() })
         };
 
         if self.major() < 6 {
             let version = self.info("redis_version");
             return unsupported(format!("its version is {version:?}"), "use Redis 6.0 or later, or Valkey");
-        }
-        if self.info("role") != "master" {
-            return retryable("it is a replica of another server".to_owned(), "give each node its own server");
         }
         if self.info("cluster_enabled") == "1" {
             let remedy = "set cluster-enabled to no; DynamoMini partitions the data itself";
@@ -143,11 +196,10 @@ impl ServerInfo {
 
         let policy = self.policy();
         if policy != "noeviction" {
-            let remedy = "set maxmemory-policy to noeviction";
-            return retryable(
-                format!("it would evict records when memory is short (maxmemory-policy {policy})"),
-                remedy,
-            );
+            // An administrator can change the policy at run time, so a starting node waits and retries.
+            let reason = format!("it would evict records when memory is short (maxmemory-policy {policy})");
+            let remedy = "set maxmemory-policy to noeviction".to_owned();
+            return Err(OpenError::Unreachable { what: what.to_owned(), reason, remedy });
         }
         Ok(())
     }
@@ -245,10 +297,9 @@ mod tests {
     }
 
     #[test]
-    fn evictions_and_aof_errors_count_as_data_loss() {
-        assert_eq!(server("evicted_keys:3", &[]).losing_data(3), None);
-        assert!(server("evicted_keys:4", &[]).losing_data(3).is_some());
-        assert!(server("", &[("maxmemory-policy", "allkeys-lru")]).losing_data(0).is_some());
-        assert!(server("aof_enabled:1\r\naof_last_write_status:err", &[]).losing_data(0).is_some());
+    fn eviction_policy_and_aof_errors_count_as_data_loss() {
+        assert_eq!(server("", &[]).losing_data(), None);
+        assert!(server("", &[("maxmemory-policy", "allkeys-lru")]).losing_data().is_some());
+        assert!(server("aof_enabled:1\r\naof_last_write_status:err", &[]).losing_data().is_some());
     }
 }

@@ -15,8 +15,8 @@ use crate::redis::link::ServerSession;
 use crate::redis::scripts::{Reply, read_page, read_reply, read_transaction};
 use crate::redis::test_server::{TestServer, free_port, open};
 use crate::{
-    Engine, Health, Mutation, OpenError, RedisTlsIdentity, ScanFilter, ScanKeys, ScanPage, ScanRange, StoreConfig,
-    StoreError, contract,
+    Engine, Health, Mutation, OpenError, RedisConfig, RedisTlsIdentity, ScanFilter, ScanKeys, ScanPage, ScanRange,
+    StoreConfig, StoreError, contract,
 };
 
 const ALWAYS: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "always"];
@@ -606,10 +606,10 @@ async fn eviction_policy_is_rejected_and_monitored() {
     server.command("CONFIG SET maxmemory-policy noeviction").await.unwrap();
     let engine = server.open().await;
     server.command("CONFIG SET maxmemory-policy volatile-lru").await.unwrap();
-    inner(&engine).link.refresh_server_info(&mut None).await;
+    inner(&engine).link.refresh_server_info().await;
     assert!(matches!(engine.health(), Health::LosingData { .. }), "{:?}", engine.health());
     server.command("CONFIG SET maxmemory-policy noeviction").await.unwrap();
-    inner(&engine).link.refresh_server_info(&mut None).await;
+    inner(&engine).link.refresh_server_info().await;
     assert_eq!(engine.health(), Health::Ok);
 }
 
@@ -681,9 +681,88 @@ async fn check_mutual_tls(protocol: &str) {
     let mut config = server.config();
     config.url = format!("rediss://localhost:{port}");
     config.tls.ca = Some(ca_pem.into_bytes());
-    assert!(open(&config).await.is_err(), "the server accepted a client without a certificate");
+    assert_open_error(&config, "set storage.redis.cert and storage.redis.key").await;
+    let mut unknown_issuer = config.clone();
+    let other_ca = rcgen::generate_simple_self_signed(Vec::new()).unwrap().cert.pem();
+    unknown_issuer.tls.ca = Some(other_ca.into_bytes());
+    assert_open_error(&unknown_issuer, "unknown issuer; set storage.redis.ca").await;
+    let wrong_name = RedisConfig { url: format!("rediss://127.0.0.1:{port}"), ..config.clone() };
+    assert_open_error(&wrong_name, "use a host name").await;
+    let plain = RedisConfig { url: format!("redis://localhost:{port}"), ..server.config() };
+    assert_open_error(&plain, "start storage.redis.url with rediss://").await;
+
     config.tls.identity = Some(RedisTlsIdentity { certificate: certificate.into(), key: key.serialize_pem().into() });
     assert!(write_succeeds(&open(&config).await.unwrap().0, "a").await);
     config.url = server.config().url;
     assert!(matches!(open(&config).await, Err(OpenError::Config(_))), "certificates without TLS were ignored");
+}
+
+async fn assert_open_error(config: &RedisConfig, expected: &str) {
+    let error = open(config).await.unwrap_err().to_string();
+    assert!(error.contains(expected), "{error}");
+}
+
+/// Deleting a Redis key has the same effect as its eviction.
+#[tokio::test]
+async fn lost_redis_key_renews_epoch_and_keeps_other_records() {
+    for (lost, remaining) in [("dm:h:1", 0), ("dm:z:1", 2), ("dm:h:1 dm:z:1", 0), ("dm:meta", 2)] {
+        for restarts in [false, true] {
+            let Some(server) = TestServer::start(&[]).await else { return };
+            let mut engine = server.open().await;
+            let epoch = engine.epoch();
+            let system = put(Bucket::SYSTEM.0, "frontier", "x");
+            engine.write(epoch, vec![put(1, "a", "x"), put(1, "b", "x"), put(2, "c", "x"), system]).await.unwrap();
+            if restarts {
+                engine.close().await.unwrap();
+                server.command(&format!("DEL {lost}")).await.unwrap();
+                engine = server.open().await;
+            } else {
+                server.command(&format!("DEL {lost}")).await.unwrap();
+                server.command("CLIENT KILL TYPE normal").await.unwrap();
+                eventually("the store has reconnected", async || is_healthy(&engine).await && engine.epoch() != epoch)
+                    .await;
+            }
+
+            assert_ne!(engine.epoch(), epoch, "{lost}");
+            let page = engine.scan(Bucket(1), b"", None, 10, 1_000).await.unwrap();
+            let size = engine.size().await.unwrap();
+            assert_eq!((page.items.len(), size.keys, size.system), (remaining, remaining as u64 + 1, 0), "{lost}");
+            let epoch = engine.epoch();
+            engine.close().await.unwrap();
+            assert_eq!(server.open().await.epoch(), epoch, "{lost} was not repaired");
+        }
+    }
+}
+
+#[tokio::test]
+async fn evicting_server_is_not_used_until_its_policy_is_corrected() {
+    let Some(server) = TestServer::start(&[]).await else { return };
+    let engine = server.open().await;
+    let epoch = engine.epoch();
+    engine.write(epoch, vec![put(1, "a", "x"), put(2, "b", "x")]).await.unwrap();
+    // This policy evicts only the key with a TTL, so the sentinel stays.
+    for command in ["EXPIRE dm:h:1 999", "CONFIG SET maxmemory-policy volatile-lru", "CONFIG SET maxmemory 1"] {
+        server.command(command).await.unwrap();
+    }
+    let names_policy = |health| matches!(health, Health::Down { reason } if reason.contains("volatile-lru"));
+    eventually("the store is down", async || names_policy(engine.health())).await;
+    assert!(engine.get_many(&[storage_key(1, "a")]).await.is_err(), "the evicted record was reported as missing");
+
+    for command in ["CONFIG SET maxmemory-policy noeviction", "CONFIG SET maxmemory 0"] {
+        server.command(command).await.unwrap();
+    }
+    eventually("the store is healthy", async || is_healthy(&engine).await).await;
+    assert_ne!(engine.epoch(), epoch);
+    assert!(get(&engine, 2, "b").await.is_some());
+}
+
+#[tokio::test]
+async fn read_command_reads_a_key_with_any_bytes() {
+    let Some(server) = TestServer::start(&[]).await else { return };
+    let engine = server.open().await;
+    let key = "default\0 \"it's\" \\ é\n";
+    engine.write(engine.epoch(), vec![put(1, key, "record")]).await.unwrap();
+    let arguments = engine.read_command(&storage_key(1, key)).unwrap();
+    let output = std::process::Command::new("redis-cli").args(arguments).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "record\n", "{output:?}");
 }

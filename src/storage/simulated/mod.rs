@@ -11,6 +11,7 @@ mod files;
 mod memory_tests;
 #[cfg(test)]
 mod recovery_tests;
+mod server;
 #[cfg(test)]
 mod space_tests;
 #[cfg(test)]
@@ -31,7 +32,10 @@ use crate::embedded::open::OpenParams;
 use crate::embedded::recovery::{RecoveryOptions, recover};
 use crate::embedded::{loss, sync_mark};
 use crate::memory_limit::MemoryProbe;
+use crate::records::Records;
 use crate::simulated::files::{DiskHandle, Files};
+use crate::simulated::server::Server;
+pub(crate) use crate::simulated::server::ServerLink;
 use crate::{Durability, Embedded, OpenError, ScanRange, StorageKey, StoreIdentity, Warning};
 
 /// The default minimum length of a log file. It is small so that tests fill many files.
@@ -62,10 +66,11 @@ pub enum Corruption {
     Unreadable,
 }
 
-/// A snapshot of a disk's log files. It excludes the position file.
+/// A snapshot of a disk's log files and of its server. It excludes the position file.
 #[derive(Debug, Clone)]
 pub struct DiskSnapshot {
     files: Files,
+    server_records: Records,
 }
 
 /// The disk of one simulated host. Clones share it.
@@ -89,6 +94,8 @@ struct DiskState {
     position_file: Vec<u8>,
     durable_position_file: Vec<u8>,
     owner: Option<StoreIdentity>,
+    /// The simulated Redis server, which some hosts use instead of the files.
+    server: Option<Server>,
     /// The ID of the running process. Operations of earlier processes fail.
     process: u64,
     /// The number of power cuts, which serves as the boot ID.
@@ -121,6 +128,7 @@ impl Disk {
             position_file: Vec::new(),
             durable_position_file: Vec::new(),
             owner: None,
+            server: None,
             process: 0,
             boots: 0,
             thin: rng.random_bool(0.5),
@@ -256,13 +264,16 @@ impl Disk {
         let state = &mut *self.lock();
         state.process += 1;
         state.files = Files::default();
+        state.server = None;
         state.position_file = Vec::new();
         state.durable_position_file = Vec::new();
     }
 
     /// Takes a snapshot of the log files, including unsynced writes.
     pub fn snapshot(&self) -> DiskSnapshot {
-        DiskSnapshot { files: self.lock().files.clone() }
+        let state = self.lock();
+        let server_records = state.server.as_ref().map(Server::records).unwrap_or_default();
+        DiskSnapshot { files: state.files.clone(), server_records }
     }
 
     /// Restores the log files from a snapshot and kills the process that has the disk open. The position file is

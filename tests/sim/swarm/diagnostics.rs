@@ -192,6 +192,11 @@ impl<'a> Inspection<'a> {
             Kind::SiteUnreachable => {
                 self.recent.iter().any(|one| matches!(one.fault.layer(), Layer::Network | Layer::Process))
             }
+            Kind::PacketLoss => {
+                self.plan.has(Feature::LossyNetwork)
+                    || self.plan.has(Feature::LimitedBandwidth)
+                    || self.recent.iter().any(|one| one.fault.layer() == Layer::Network)
+            }
             Kind::SettingsDiffer => OwnershipChange::of(self.plan) == Some(OwnershipChange::AddCopies),
             Kind::NoQuorum
             | Kind::AddressUnreachable

@@ -67,6 +67,12 @@ pub(super) enum Fault {
     LyingSyncs,
     /// Some records on the node's disk are corrupted.
     Corrupt,
+    /// The Redis server is flushed under the running node.
+    FlushServer,
+    /// The Redis server evicts some buckets.
+    EvictRecords,
+    /// The state of the Redis server is copied. Later the server restarts with the copy, under the running node.
+    RollBackServer,
 }
 
 /// The part of a host on which a fault acts. Faults of different layers can hit one node together, so a node may have
@@ -108,6 +114,19 @@ impl Fault {
         Self::Corrupt,
     ];
 
+    /// The faults that only a Redis server has. They take the place of some in [`Self::ALL`].
+    pub(super) const OF_SERVER: [Self; 3] = [Self::FlushServer, Self::EvictRecords, Self::RollBackServer];
+
+    /// Returns the fault that corresponds to this one with Redis storage. Failing reads and writes are lost connections.
+    pub(super) fn on_server(self) -> Self {
+        match self {
+            Self::LyingSyncs | Self::PowerCut => Self::FlushServer,
+            Self::Corrupt | Self::LowMemory => Self::EvictRecords,
+            Self::RollBack | Self::SmallDisk => Self::RollBackServer,
+            other => other,
+        }
+    }
+
     pub(super) fn layer(self) -> Layer {
         match self {
             Self::Isolate | Self::Partition | Self::CutLink | Self::CutOutbound | Self::CutInbound => Layer::Network,
@@ -115,6 +134,7 @@ impl Fault {
             Self::Stall | Self::Pause | Self::Stop | Self::Kill | Self::PowerCut | Self::LoseDisk => Layer::Process,
             Self::SlowDisk | Self::FullDisk | Self::SmallDisk | Self::FailingWrites | Self::FailingReads => Layer::Disk,
             Self::RollBack | Self::LyingSyncs | Self::Corrupt => Layer::Disk,
+            Self::FlushServer | Self::EvictRecords | Self::RollBackServer => Layer::Disk,
             Self::LowMemory => Layer::Memory,
             Self::ClockJump => Layer::Clock,
         }
@@ -210,6 +230,7 @@ impl Injector {
 
     fn loses_data(&self, fault: Fault) -> bool {
         matches!(fault, Fault::LoseDisk | Fault::Corrupt | Fault::RollBack | Fault::LyingSyncs)
+            || Fault::OF_SERVER.contains(&fault)
             || fault == Fault::PowerCut && self.plan.has(Feature::WeakDurability)
     }
 
@@ -254,7 +275,7 @@ impl Injector {
 
         let disk = cluster.host(node).disk.clone();
         let healthy = DiskFaults::default();
-        let snapshot = (fault == Fault::RollBack).then(|| disk.snapshot());
+        let snapshot = matches!(fault, Fault::RollBack | Fault::RollBackServer).then(|| disk.snapshot());
         match fault {
             Fault::Stall => cluster.network.set_paused(address(node).ip(), true),
             Fault::Pause => cluster.pause(node),
@@ -292,6 +313,8 @@ impl Injector {
                     disk.corrupt(storage_key, *[Corruption::Flipped, Corruption::Unreadable].choose(rng).unwrap());
                 }
             }
+            Fault::FlushServer => disk.flush_server(),
+            Fault::EvictRecords => disk.evict_from_server(),
             Fault::LowMemory => cluster.host(node).set_low_memory(true),
             Fault::ClockJump => {
                 let jump = [20, 500, 5_000, 60_000, 3_600_000].choose(rng).unwrap() * [1, -1].choose(rng).unwrap();
@@ -404,6 +427,7 @@ impl Injector {
                 cluster.crash(node);
                 disk.restore(active.snapshot.take().unwrap());
             }
+            Fault::RollBackServer => disk.roll_back_server(active.snapshot.take().unwrap()),
             Fault::LyingSyncs => drop(cluster.power_cut(node)),
             _ => {}
         }

@@ -35,6 +35,8 @@ pub(super) enum Feature {
     StrongerLevel,
     /// Writes are acknowledged before they are synced.
     WeakDurability,
+    /// The nodes store their data in simulated Redis servers, which have disk faults of their own.
+    RedisStorage,
     ValueCache,
     TinyLogFiles,
     /// Nodes delay writes to form larger batches.
@@ -119,6 +121,7 @@ const FEATURES: [(Feature, u32); 51] = [
     (Feature::LastWriteWins, 40),
     (Feature::StrongerLevel, 12),
     (Feature::WeakDurability, 20),
+    (Feature::RedisStorage, 20),
     (Feature::ValueCache, 60),
     (Feature::TinyLogFiles, 35),
     (Feature::CpuBound, 25),
@@ -246,6 +249,10 @@ impl Plan {
         plan.faults.extend(Fault::ALL.sample(&mut rng, count));
         plan.faults.extend([Fault::Pause, Fault::Kill, Fault::ClockJump].into_iter().filter(|_| rng.random_bool(0.2)));
 
+        if plan.has(Feature::RedisStorage) {
+            plan.faults = plan.faults.iter().map(|fault| fault.on_server()).collect();
+        }
+
         // Concurrent writes are ordered by the wall clock in these cases, so a wrong clock may lose a write by design.
         if plan.has(Feature::Carts) && plan.has(Feature::LastWriteWins) || plan.has(Feature::Logins) {
             plan.faults.remove(&Fault::ClockJump);
@@ -369,6 +376,7 @@ impl Plan {
             level: Some(self.level()),
             last_write_wins: self.has(Feature::LastWriteWins),
             durability: Some(if self.has(Feature::WeakDurability) { weak } else { Durability::EveryBatch }),
+            uses_server: self.has(Feature::RedisStorage),
             cache_bytes: if self.has(Feature::ValueCache) { cache_bytes } else { 0 },
             log_file_bytes: self.has(Feature::TinyLogFiles).then_some(12 * 1024),
             hints_max: self.has(Feature::FewHints).then(|| self.rng("hints").random_range(0..4)),
@@ -377,7 +385,8 @@ impl Plan {
             namespaces: self.namespaces(),
             second_database: self.has(Feature::Databases).then(|| namespace(DATABASE)),
             survives_crash: true,
-            limits_memory: true,
+            needs_founding_token: true,
+            limits_memory: !self.has(Feature::RedisStorage),
             waits_for_unreadable_disk: true,
             is_cpu_bound: self.has(Feature::CpuBound),
             disconnects_at_gap: self.has(Feature::StrictSubscribers),

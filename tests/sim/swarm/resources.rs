@@ -44,7 +44,8 @@ pub(super) async fn check_limits(cluster: &Cluster, node: usize) -> Vec<Violatio
     excesses.extend(
         queues.filter(|(length, max)| length > max).map(|(length, max)| format!("{length} queued items, of {max}")),
     );
-    let cached = gauges(&families, "dynamomini_storage_cache_bytes").sum::<f64>();
+    // Only the embedded engine has a cache.
+    let cached: f64 = if setup.uses_server { 0.0 } else { gauges(&families, "dynamomini_storage_cache_bytes").sum() };
     if cached > setup.cache_bytes as f64 {
         excesses.push(format!("{cached} cached bytes, of {}", setup.cache_bytes));
     }

@@ -113,7 +113,7 @@ impl Summary {
                 assert!(self.situations.contains_key(&situation), "no seed encountered {situation:?}");
             }
             assert!(self.judged_percent() >= JUDGED_PERCENT_MIN, "too few requests were required to succeed");
-            assert_eq!(self.faults.len(), Fault::ALL.len(), "some faults were never injected");
+            assert_eq!(self.faults.len(), Fault::ALL.len() + Fault::OF_SERVER.len(), "some faults were never injected");
         }
     }
 }
