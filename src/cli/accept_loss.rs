@@ -53,6 +53,12 @@ impl Args {
             data_dir.metadata().with_context(|| format!("failed to read the data directory {}", data_dir.display()))?;
             false
         };
+        let obstacle = dynamomini_storage::awaited::read_obstacle(data_dir)
+            .with_context(|| format!("failed to read the state of the recovery in {}", data_dir.display()))?;
+        if let Some(obstacle) = obstacle {
+            anyhow::bail!("accepting a loss would not let node {node} serve, so nothing was changed: {obstacle}");
+        }
+
         let read_awaited = || {
             dynamomini_storage::awaited::read(data_dir)
                 .with_context(|| format!("failed to read the list of awaited members in {}", data_dir.display()))

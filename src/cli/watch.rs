@@ -1,6 +1,7 @@
 //! `dynamomini watch`: prints changes to the keys with a prefix as they happen.
 
-use std::io::ErrorKind;
+use std::fs::{File, OpenOptions, TryLockError};
+use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -52,7 +53,8 @@ pub(crate) struct Args {
     /// made since that position are printed first.
     #[arg(long, value_name = "RESUME", conflicts_with = "state")]
     from: Option<Resume>,
-    /// Save the position of the watch in this file. If the file already exists, resume from the saved position.
+    /// Save the position of the watch in this file. If the file already exists, resume from the saved position. Each
+    /// watch needs its own file. FILE.lock records the namespace and the prefix.
     #[arg(long, value_name = "FILE")]
     state: Option<PathBuf>,
     /// Stop after this many changes.
@@ -68,6 +70,10 @@ impl Args {
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let Self { prefix, values, from, state, limit, encoding, connect } = self;
         let prefix = encoding.decode(&prefix)?;
+        let _lock = match &state {
+            Some(file) => Some(lock(file, &format!("{} {}", connect.configured_namespace()?, escape(&prefix)))?),
+            None => None,
+        };
         let saved = state.as_deref().map(load).transpose()?.flatten();
         let options = WatchOptions { keys_only: !values, resume: from.or(saved) };
         connect.run(context, async |client: &Client, _| {
@@ -81,6 +87,34 @@ impl Args {
             result
         })
     }
+}
+
+/// Reserves a state file for one watch until the returned file is closed. `watched` names the namespace and the prefix.
+/// A position covers the whole cluster, so any other watch would move it past changes that this one has not reported.
+fn lock(state: &Path, watched: &str) -> anyhow::Result<File> {
+    let mut path = state.as_os_str().to_owned();
+    path.push(".lock");
+    let path = PathBuf::from(path);
+    let failed = || format!("failed to use {}", path.display());
+    let mut file =
+        OpenOptions::new().create(true).truncate(false).read(true).write(true).open(&path).with_context(failed)?;
+    match file.try_lock() {
+        Ok(()) => {}
+        Err(TryLockError::WouldBlock) => {
+            anyhow::bail!("another watch is using {}; give each watch its own --state file", state.display());
+        }
+        Err(TryLockError::Error(error)) => return Err(error).with_context(failed),
+    }
+
+    let earlier = text::read_file(&path, limits::CONFIG_FILE_MAX).with_context(failed)?;
+    if state.exists() && !earlier.is_empty() && earlier != watched {
+        anyhow::bail!(
+            "{} belongs to a watch of another namespace or prefix; give each watch its own --state file",
+            state.display()
+        );
+    }
+    file.set_len(0).and_then(|()| file.write_all(watched.as_bytes())).with_context(failed)?;
+    Ok(file)
 }
 
 /// Reads the resume token from a state file. Returns `None` if the file does not exist.

@@ -215,6 +215,12 @@ branches! {
     HandoverWithoutAllOwners,
     /// A tree changed while it was handed over, so its records were kept.
     HandoverRaced,
+    /// A former member kept its records, because the members may have collected garbage without it.
+    HandoverDenied,
+    /// A node found that it had founded a second cluster.
+    SecondClusterFound,
+    /// A member that was out of date caught up without an owner that was down.
+    ReturnedWithoutOwner,
 
     // Sites and pub/sub
     /// A large frame made progress, so its request continued after its deadline.

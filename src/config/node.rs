@@ -84,6 +84,8 @@ pub struct NodeConfig {
     pub seeds: Vec<HostPort>,
     /// Whether a new node requests its share of the data automatically, without operator approval.
     pub auto_join: bool,
+    /// The file that a founding member needs to start a new cluster, if it needs one.
+    pub founding_token: Option<PathBuf>,
     /// The founding members of the cluster, including this node, sorted by name. Empty if the node learns the members
     /// from its seeds, or if it is a single node whose port is assigned by the operating system.
     pub members: Vec<MemberConfig>,
@@ -308,6 +310,7 @@ pub(crate) fn build(merged: &mut MergedSettings) -> Option<NodeConfig> {
         threads,
         seeds,
         auto_join: merged.text("cluster.join") != Some("approve"),
+        founding_token: merged.path("cluster.founding_token"),
         members,
     })
 }

@@ -31,6 +31,7 @@ use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::{Bucket, NodeId};
 use dynamomini_model::version::{Actor, Siblings, Stamp, Version};
 use dynamomini_model::{internal_key, record};
+use dynamomini_placement::view::Atomicity;
 use dynamomini_replica::journal::JournalPage;
 use dynamomini_replica::read_gate::ReadScope;
 use dynamomini_replica::storage_error;
@@ -370,6 +371,7 @@ impl WatchPoll<'_> {
         let view = coordinator.view();
         let scope = RequestScope { layout: view.version(), work: &work, ..self.scope };
         let namespace = &self.request.namespace;
+        let is_atomic = view.atomicity(namespace) != Atomicity::Ordinary;
         let ring = ring(&view, namespace)?;
         let policy = policy(&view, namespace)?;
         let level = ReadLevel { needed: records::watch_quorum(&view, namespace)?, mode: ReadMode::Plain };
@@ -385,6 +387,8 @@ impl WatchPoll<'_> {
             if !local.is_empty() {
                 match source {
                     ChangeSource::Replaced => return Ok(Some(local)),
+                    // The timestamp of an atomic change says nothing about the time at which it was stored.
+                    ChangeSource::Created if is_atomic => return Ok(Some(local)),
                     ChangeSource::Created => return Ok(Some(local).filter(|local| !self.is_known(local))),
                     ChangeSource::Scanned if self.can_skip_in_scan(&local) => return Ok(None),
                     ChangeSource::Scanned => {}
@@ -398,8 +402,10 @@ impl WatchPoll<'_> {
         let states = try_join_all(storage_keys.iter().zip(stored).map(state)).await?;
 
         let found = storage_keys.iter().zip(states).filter_map(|((storage_key, _), state)| {
-            let (_, key) =
-                record::split_namespaced_key(&storage_key.key).filter(|(_, key)| !internal_key::is_internal(key))?;
+            let (_, key) = record::split_namespaced_key(&storage_key.key)?;
+            if is_atomic && internal_key::is_internal(&key) {
+                return None;
+            }
             let mut found = get::to_get_result(
                 policy.conflict,
                 &coordinator.locator.locate(&self.keyspace, &key),

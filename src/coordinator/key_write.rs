@@ -46,6 +46,10 @@ impl KeyWrite {
     pub fn new(request: &Arc<PutContext>, index: usize, item: &PutItem) -> Result<Self, ServeError> {
         rpc::check_key(&item.key)?;
         rpc::check_value(item.value.as_ref().map_or(0, |value| value.len()))?;
+        // Earlier releases accepted reserved keys, which can therefore still be deleted.
+        if item.value.is_some() && !request.settings.view.is_atomic(&request.header.namespace) {
+            dynamomini_wire::atomic::check_unreserved(&item.key)?;
+        }
         let keyspace = super::keyspace(&request.settings.view, &request.header.namespace)?;
         let location = request.shared.locator.locate(keyspace, &item.key);
         check_context(&item.context, &location)?;

@@ -24,6 +24,7 @@ use dynamomini_model::types::{Bucket, ConflictPolicy, NodeId, PartitionId};
 use dynamomini_model::version::Siblings;
 use dynamomini_placement::quorum::Quorum;
 use dynamomini_placement::ring::Ring;
+use dynamomini_placement::view::Atomicity;
 use dynamomini_replica::fetch::FetchOptions;
 use dynamomini_replica::locator::key_ref;
 use dynamomini_replica::read_gate::ReadScope;
@@ -709,7 +710,9 @@ pub fn live_page<'a>(
             ScanFilter::LiveValues(*wall_ms)
         };
         // Only backups read the internal records of an atomic namespace.
-        let excluded = if *with_deletes { None } else { record::internal_range(&range.prefix) };
+        let namespace = record::split_namespaced_key(&range.prefix.0).map(|(namespace, _)| namespace);
+        let is_ordinary = namespace.is_some_and(|namespace| base.view().atomicity(&namespace) == Atomicity::Ordinary);
+        let excluded = if *with_deletes || is_ordinary { None } else { record::internal_range(&range.prefix) };
         let is_dead = |record: &[u8]| {
             record::lifetime(record).is_some_and(|lifetime| {
                 if *with_deletes { lifetime.is_expired(*wall_ms) } else { !lifetime.is_live(*wall_ms) }

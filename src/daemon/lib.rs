@@ -3,6 +3,7 @@
 //! Start with `serve`, which builds the node's parts from its configuration and shuts them down again.
 
 mod crl;
+mod founding;
 pub mod journal;
 mod log_targets;
 pub mod logging;
@@ -29,7 +30,7 @@ use dynamomini_config::{ConfigError, HostChecks, NodeConfig, Problem, load_node}
 use dynamomini_gossip::members::gossip::{Bootstrap, GossipParts};
 use dynamomini_gossip::members::keys;
 use dynamomini_node::admin::Admin;
-use dynamomini_node::{AdmissionLimits, Node, Parts, ProcessHost};
+use dynamomini_node::{AdmissionLimits, Founding, Node, Parts, ProcessHost};
 use dynamomini_placement::view::ClusterView;
 use dynamomini_storage::lock::Lock;
 use dynamomini_storage::{Engine, MemoryProbe, StoreIdentity};
@@ -190,14 +191,16 @@ async fn start(
     let redis = startup.step(async || redis::bind(config).await).await?;
     reloader.users = redis.as_ref().and_then(|(_, settings)| settings.users.clone());
     let cluster = discover_cluster(env, config, &endpoint, startup).await?;
-    let gossip = startup.step(async || parts::gossip(config, &endpoint, address)).await?;
+    let claim = startup.step(async || founding::claim(config)).await?;
+    let mut gossip = startup.step(async || parts::gossip(config, &endpoint, address)).await?;
+    gossip.seeds.extend(claim.later_hosts);
     let engine = open_storage(env, config, &cluster, startup).await?;
     let process = ProcessHost {
         host: Arc::new(host.with_data_dir(&config.data_dir)),
         slow: config.log.slow,
         accepted_findings: config.accepted_findings.clone(),
     };
-    let node = Node::start(assemble(config, endpoint, cluster, gossip, engine, process), env).await?;
+    let node = Node::start(assemble(config, endpoint, cluster, gossip, engine, process, claim.founding), env).await?;
     node.limit_memory(MemoryProbe::system(config.storage.memory_limit));
     node.make_atomic(config.atomic_namespaces.clone());
     admin_state.set_node(node.observer());
@@ -360,6 +363,7 @@ fn assemble(
     gossip: GossipParts,
     engine: Engine,
     process: ProcessHost,
+    founding: Founding,
 ) -> Parts {
     let lanes = usize::try_from(config.lanes).unwrap_or(1);
     Parts {
@@ -373,7 +377,7 @@ fn assemble(
         hints_max: config.hints_max,
         write_loops: Handle::current().metrics().num_workers().div_ceil(THREADS_PER_WRITE_LOOP),
         clock_drift: CLOCK_DRIFT_MAX,
-        ownership: parts::ownership(config, &gossip),
+        ownership: parts::ownership(config, &gossip, founding),
         gossip,
         process,
         trees: Some(config.data_dir.join(TREES_FILE)),

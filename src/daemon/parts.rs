@@ -13,7 +13,7 @@ use dynamomini_config::value::HostPort;
 use dynamomini_gossip::members::gossip::GossipParts;
 use dynamomini_gossip::swim;
 use dynamomini_model::types::Namespace;
-use dynamomini_node::{OwnershipParts, Timeouts};
+use dynamomini_node::{Founding, OwnershipParts, Timeouts};
 use dynamomini_ownership::JoinRole;
 use dynamomini_placement::layout::Layout;
 use dynamomini_storage::{RedisSecrets, RedisTls, RedisTlsIdentity, StoreConfig};
@@ -33,11 +33,11 @@ pub(super) fn timeouts(config: &NodeConfig) -> Timeouts {
 }
 
 /// Builds the settings for ownership changes, including whether the node joins automatically.
-pub(super) fn ownership(config: &NodeConfig, gossip: &GossipParts) -> OwnershipParts {
+pub(super) fn ownership(config: &NodeConfig, gossip: &GossipParts, founding: Founding) -> OwnershipParts {
     let GossipParts { quic, zone, weight, .. } = gossip;
     let joining = JoinRole { quic: quic.clone(), zone: zone.clone(), is_site_set: config.is_site_set, weight: *weight };
     let joining = (config.auto_join && *weight > 0).then_some(joining);
-    OwnershipParts { data_dir: Some(config.data_dir.clone()), joining }
+    OwnershipParts { data_dir: Some(config.data_dir.clone()), joining, founding }
 }
 
 /// Binds the gossip socket and builds the gossip settings.

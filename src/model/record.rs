@@ -89,6 +89,12 @@ pub fn internal_kind(stored: &[u8]) -> Option<InternalKey> {
     InternalKey::of(stored.get(stored.iter().position(|byte| *byte == 0)? + 1..)?)
 }
 
+/// Checks whether a stored key has the prefix that is reserved for internal keys.
+#[doc(hidden)]
+pub fn is_reserved(stored: &[u8]) -> bool {
+    stored.iter().position(|byte| *byte == 0).is_some_and(|zero| internal_key::is_internal(&stored[zero + 1..]))
+}
+
 /// Returns the range that holds the internal keys in the keyspace of a namespaced key, or `None` if the key is malformed.
 pub fn internal_range(stored: &[u8]) -> Option<Range<Bytes>> {
     let prefix = keyspace_of(stored)?;

@@ -9,6 +9,7 @@ use dynamomini_wire::catalog::{CatalogReply, CatalogRequest, NamespacesReport};
 use dynamomini_wire::error::ServeError;
 use tokio::time::Instant;
 
+use crate::conversion;
 use crate::core::Core;
 
 /// Handles a catalog request. The caller must already have authorized it.
@@ -24,6 +25,11 @@ pub(super) async fn serve(
         CatalogRequest::Change(mut change) => {
             if let CatalogChange::Revocation(revocation) = &mut change {
                 revocation.attribute(from.name(), core.env.wall_ms());
+            }
+            if let CatalogChange::AlterNamespace { namespace, settings } = &change
+                && settings.atomic == Some(true)
+            {
+                conversion::check_keys(core.coordinator.clone(), namespace.clone(), deadline).await?;
             }
             let outcome = core.rebalancer.change_catalog(&change, deadline).await?;
             outcome.map_or_else(CatalogReply::Impossible, CatalogReply::Changed)

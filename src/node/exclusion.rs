@@ -1,5 +1,5 @@
-//! Stops this node from serving clients once it is *excluded*, which means that it was removed from the cluster or that
-//! its certificate was revoked.
+//! Stops this node from serving clients once it is *excluded*, which means that it was removed from the cluster, that its
+//! certificate was revoked, or that it has founded a second cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,6 +25,17 @@ pub enum Exclusion {
     /// The node's certificate is revoked.
     #[error("the certificate of this node has been revoked, so the node serves no clients")]
     Revoked,
+    /// The node was removed, and may not hand over its records.
+    #[error(
+        "this node was removed from the cluster and serves no clients; it keeps its records, because they could bring \
+         deleted keys back"
+    )]
+    RemovedWithRecords,
+    /// The node has stored records in a cluster of its own, although it belongs to another one.
+    #[error(
+        "this node lost its disk and founded a second cluster, so it serves no clients; stop it and empty its storage"
+    )]
+    SecondCluster,
 }
 
 impl Exclusion {
@@ -34,7 +45,9 @@ impl Exclusion {
         match self {
             // A removed node still communicates with the members. It rejects data requests, but allows all other
             // requests so that administrators can monitor how it cleans up after its removal.
-            Self::Removed => !matches!(kind, Put | Get | Scan | Watch | Backup),
+            Self::Removed | Self::RemovedWithRecords | Self::SecondCluster => {
+                !matches!(kind, Put | Get | Scan | Watch | Backup)
+            }
             // A revoked node's knowledge of the cluster is stale. It still serves its cluster view, from which a new
             // client can learn the addresses of the other nodes.
             Self::Revoked => matches!(kind, View | Log),
@@ -88,6 +101,10 @@ impl ExclusionState {
         let is_rejected = peers.any_reports_revocation() && !peers.any_accepts();
         let exclusion = if is_rejected || is_own_certificate_revoked(peers.endpoint().trust()) {
             Some(Exclusion::Revoked)
+        } else if rebalancer.has_founded_second_cluster() {
+            Some(Exclusion::SecondCluster)
+        } else if rebalancer.is_handover_denied() {
+            Some(Exclusion::RemovedWithRecords)
         } else {
             rebalancer.is_removed().then_some(Exclusion::Removed)
         };
@@ -116,6 +133,7 @@ impl ExclusionState {
                 tokio::select! {
                     biased;
                     _ = rebalancer.views.wait_for_change(view) => {}
+                    () = rebalancer.ownership.exclusion_changed.notified() => {}
                     () = endpoint.revocation_reported().notified() => {}
                     () = endpoint.trust().wait_until(|trust| is_own_certificate_revoked(trust) != is_revoked) => {}
                     () = rebalancer.env.tick(POLL_INTERVAL), if is_polling => {}

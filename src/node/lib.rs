@@ -14,6 +14,7 @@ mod backup;
 mod catalog;
 mod client_gate;
 mod client_list;
+mod conversion;
 mod core;
 mod examine;
 mod exclusion;
@@ -64,6 +65,7 @@ use dynamomini_ownership::{JoinRole, Ownership, Rebalancer};
 use dynamomini_placement::catalog::Catalog;
 use dynamomini_placement::layout::Layout;
 use dynamomini_placement::view::{ClusterView, ViewError};
+pub use dynamomini_repair::recovery::Founding;
 use dynamomini_repair::{Repairer, recovery};
 use dynamomini_replica::in_flight::InFlight;
 use dynamomini_replica::locator::KeyLocator;
@@ -156,6 +158,8 @@ pub struct OwnershipParts {
     pub data_dir: Option<PathBuf>,
     /// The role to request if this node is not in the layout. With `None`, the node waits to be added.
     pub joining: Option<JoinRole>,
+    /// Whether the node may start a new cluster, if it is a founding member with an empty store.
+    pub founding: Founding,
 }
 
 /// An error from starting a node.
@@ -262,7 +266,8 @@ impl Node {
 
     async fn assemble(parts: Parts, env: &Env) -> Result<Self, StartError> {
         let Parts { cluster, engine, endpoint, links, timeouts, admission_limits, clock_drift, hints_max, .. } = parts;
-        let Parts { gossip, process, trees: trees_path, ownership: OwnershipParts { data_dir, joining }, .. } = parts;
+        let Parts { gossip, process, trees: trees_path, .. } = parts;
+        let OwnershipParts { data_dir, joining, founding } = parts.ownership;
         let (ownership, saved, catalog) = Ownership::open(data_dir.as_deref(), &cluster).map_err(StartError::Layout)?;
 
         let id = ClusterHash::node_id(&cluster.node);
@@ -304,7 +309,7 @@ impl Node {
         };
 
         let ownership = Arc::new(ownership);
-        let repairer = Repairer::new(base.clone(), ownership.clone(), timeouts.replica, data_dir, env);
+        let repairer = Repairer::new(base.clone(), ownership.clone(), timeouts.replica, data_dir, founding, env);
         let replica_timeouts = ReplicaTimeouts { replica: timeouts.replica, hedge: timeouts.hedge };
         let coordinator = Coordinator::new(base.clone(), replica_timeouts);
         let headroom = base.replica.headroom.clone();
@@ -366,7 +371,12 @@ impl Node {
     pub fn make_atomic(&self, namespaces: BTreeSet<Namespace>) {
         if !namespaces.is_empty() {
             self.core.atomic.set_configured(namespaces.clone());
-            self.core.env.job("convert", dynamomini_ownership::convert::run(self.core.rebalancer.clone(), namespaces));
+            let coordinator = self.core.coordinator.clone();
+            let check_keys =
+                move |namespace, deadline| conversion::check_keys(coordinator.clone(), namespace, deadline);
+            let job =
+                dynamomini_ownership::convert::run(self.core.rebalancer.clone(), namespaces, Box::new(check_keys));
+            self.core.env.job("convert", job);
         }
     }
 

@@ -11,6 +11,7 @@ use dynamomini_gossip::members::gossip;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::{Namespace, TraceId};
+use dynamomini_placement::layout::Change;
 use dynamomini_placement::view::Atomicity;
 use dynamomini_repair::{gc, recovery, sync};
 use dynamomini_replica::fetch::{FetchOptions, is_large};
@@ -22,6 +23,7 @@ use dynamomini_wire::changes::ChangesRequest;
 use dynamomini_wire::consensus::Applied;
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::fields;
+use dynamomini_wire::layout::LayoutRequest;
 use dynamomini_wire::normalize::{ClientWrite, Normalized};
 use dynamomini_wire::properties::{Callers, RequestKind};
 use dynamomini_wire::rpc::{
@@ -40,7 +42,7 @@ use crate::core::Core;
 use crate::examine::ExplainGuard;
 use crate::rate_limit::{Receipt, Usage};
 use crate::request::{Caller, RequestTracker};
-use crate::{backup, catalog, examine, merge, rights, status, tasks, watch};
+use crate::{backup, catalog, conversion, examine, merge, rights, status, tasks, watch};
 
 /// The size up to which a reply is not charged to the node's memory.
 const UNRESERVED_REPLY_MAX: usize = 32 * 1024;
@@ -516,7 +518,7 @@ impl Serve {
             Request::Clock => Ok(Reply::Clock(core.env.wall_ms())),
             Request::Drain => Box::pin(core.in_flight.drained()).map(|()| Ok(Reply::Done)).await,
             Request::IdleTimes(hashes) => core.replica.idle_times(&hashes).map(Reply::IdleTimes),
-            Request::Layout(order) => self.0.rebalancer.serve(order, scope.deadline).await.map(Reply::Layout),
+            Request::Layout(order) => Box::pin(self.layout(order, scope.deadline)).await,
             Request::Catalog(request) => {
                 Box::pin(catalog::serve(core, from, request, scope.deadline)).await.map(Reply::Catalog)
             }
@@ -623,6 +625,17 @@ impl Serve {
         dynamomini_coordinator::partition_counts(&self.0, &request, deadline).await.map(Reply::PartitionCounts)
     }
 
+    async fn layout(&self, request: LayoutRequest, deadline: Instant) -> Result<Reply, ServeError> {
+        if let LayoutRequest::Change(requested) = &request
+            && let Change::Copies { namespace, .. } = &requested.change
+            && let (namespace, Some(site)) = namespace.split_site()
+            && site.is_anchor()
+        {
+            conversion::check_keys(self.0.coordinator.clone(), namespace, deadline).await?;
+        }
+        self.0.rebalancer.serve(request, deadline).await.map(Reply::Layout)
+    }
+
     async fn changes(
         &self,
         caller: Caller<'_>,
@@ -632,7 +645,19 @@ impl Serve {
         let Some(peer) = caller.peer else {
             return Err(ServeError::Invalid("watching keys requires a QUIC connection".to_owned()));
         };
+        let namespace = request.namespace.clone();
         let done = dynamomini_coordinator::changes(&self.0.coordinator, peer, request, scope).await?;
+
+        // The sequencer may have stopped before it had stored its last changes as records. They would stay in the
+        // register, where no watch finds them, until the next write.
+        if done.items.is_empty() && self.0.view().is_atomic(&namespace) {
+            let (atomic, deadline) = (self.0.atomic.clone(), Instant::now() + limits::WATCH_MAX);
+            self.0.env.spawn("watch/flush", async move {
+                if let Err(error) = atomic.flush(&namespace, deadline).await {
+                    tracing::debug!(%namespace, %error, "failed to store the latest changes for a watch; will retry");
+                }
+            });
+        }
         Ok(Reply::Changes(Box::new(done)))
     }
 

@@ -28,12 +28,18 @@ impl Rebalancer {
                 return Ok(());
             }
             check_soundness(layout.as_ref(), catalog.as_deref())?;
-            let guard = self.ownership.write_lock.clone().lock_owned().await;
+            let mut guard = self.ownership.write_lock.clone().lock_owned().await;
             let previous_view = self.view();
             let layout = layout.filter(|layout| layout.version > previous_view.version());
             let catalog = catalog.filter(|catalog| catalog.version > previous_view.catalog().version);
             if layout.is_none() && catalog.is_none() {
                 return Ok(());
+            }
+
+            let is_from_earlier_cluster =
+                self.has_founded_second_cluster() || layout.is_some() && self.is_from_earlier_cluster(&previous_view);
+            if is_from_earlier_cluster {
+                guard = self.check_second_cluster(guard).await?;
             }
 
             let is_new_catalog = catalog.is_some();
@@ -42,7 +48,8 @@ impl Rebalancer {
                 Some(catalog) => self.keep_revocations(previous_view.catalog(), catalog)?,
                 None => previous_view.catalog().clone(),
             };
-            let has_missed_copy = self.has_missed_copy(&previous_view, &layout, &catalog);
+            self.check_rejoin(&layout)?;
+            let has_missed_copy = is_from_earlier_cluster || self.has_missed_copy(&previous_view, &layout, &catalog);
             let saved = async {
                 let mut guard = guard;
                 if has_missed_copy {
@@ -77,6 +84,8 @@ impl Rebalancer {
                 self.ownership.state().change_began_ms = self.env.wall_ms();
             }
 
+            self.update_handover(&layout);
+            self.await_leaving_members(previous_view.layout(), &layout);
             let catalog_version = catalog.version;
             self.views.adopt(Some(layout), catalog).map_err(|error| ServeError::Invalid(error.to_string()))?;
             if has_missed_copy {
@@ -141,9 +150,9 @@ impl Rebalancer {
             // A node that receives its first layout may have lost its disk, including a vote that it had cast on the
             // next layout version. Such a node must abstain from voting for a while. There is no such risk if the node
             // is only now joining. Nor is there a risk if the layout is version 1 and arrives at least `ABSTAIN_PERIOD`
-            // after the node started.
+            // after the node started, or if the data directory was complete.
             let is_late = layout.version > 1 || self.repairer.started.elapsed() < ABSTAIN_PERIOD;
-            let may_have_voted = layout.current.has(&own_name);
+            let may_have_voted = layout.current.has(&own_name) && !self.ownership.was_informed;
             if previous_view.version() == 0 && state.vote == SavedVote::default() && is_late && may_have_voted {
                 // An imposed layout skips versions, so even a node that has missed nothing receives it as its first.
                 // Any lost vote is older than this process, and the few survivors are all needed for the next change.

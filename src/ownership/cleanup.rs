@@ -60,6 +60,9 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
         if view.version() == 0 || view.layout().next.is_some() {
             continue;
         }
+        if rebalancer.is_handover_denied() {
+            continue;
+        }
         if is_new_layout {
             env::pause(GRACE_PERIOD).await;
             pause = RETRY_DELAY;
@@ -161,7 +164,12 @@ async fn clean_up(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: TreeId
 
     let root_before = rebalancer.replica.current_root(tree);
     for owner in owners {
-        if sync::sync_pair(&rebalancer.repairer, Purpose::HandOver, (tree, owner)).await.is_err() {
+        let is_synced = tokio::select! {
+            biased;
+            () = rebalancer.handover_ended() => false,
+            synced = sync::sync_pair(&rebalancer.repairer, Purpose::HandOver, (tree, owner)) => synced.is_ok(),
+        };
+        if !is_synced {
             return false;
         }
     }

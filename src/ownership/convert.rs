@@ -12,6 +12,7 @@ use dynamomini_model::types::Namespace;
 use dynamomini_placement::anchor;
 use dynamomini_placement::layout::Layout;
 use dynamomini_placement::plan::Shortage;
+use dynamomini_wire::error::ServeError;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -24,8 +25,15 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval at which a conversion that does not fit is checked again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Checks before a deadline that the keys of a namespace allow its conversion.
+pub type KeyCheck = Box<dyn Fn(Namespace, Instant) -> BoxFuture<'static, Result<(), ServeError>> + Send + Sync>;
+
 /// Proposes the change until the namespaces are atomic, or until the catalog has replaced their configuration.
-pub fn run(rebalancer: Arc<Rebalancer>, namespaces: BTreeSet<Namespace>) -> BoxFuture<'static, ()> {
+pub fn run(
+    rebalancer: Arc<Rebalancer>,
+    namespaces: BTreeSet<Namespace>,
+    check_keys: KeyCheck,
+) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let (mut backoff, mut rng) = (Backoff::new(BACKOFF.0, BACKOFF.1), rebalancer.env.rng("ownership/convert"));
         loop {
@@ -41,6 +49,16 @@ pub fn run(rebalancer: Arc<Rebalancer>, namespaces: BTreeSet<Namespace>) -> BoxF
             else {
                 continue;
             };
+
+            let checked = check_keys(namespace.clone(), Instant::now() + TIMEOUT).await;
+            if let Err(error) = &checked {
+                track("make a namespace atomic", namespace.as_str(), &checked);
+                if matches!(error, ServeError::Invalid(_)) {
+                    tracing::error!(%error, "cannot convert the namespace; remove the setting `atomic` to use it again");
+                    wait_for_change(&rebalancer, &view, RECHECK_INTERVAL).await;
+                }
+                continue;
+            }
 
             let change = anchor::make_atomic(view.info(), view.layout(), namespace);
             let shortages = capacity::shortages(&rebalancer, &change, Instant::now() + TIMEOUT).await;

@@ -5,10 +5,15 @@ use std::sync::Arc;
 use dynamomini_common::env::track;
 use dynamomini_repair::recovery::{MISSED_COPY, looks_intact};
 
-use crate::{JoinRole, Rebalancer, absent, cleanup, copy, discard, exchange, join, lead, lost_catalog, out_of_date};
+use crate::{
+    JoinRole, Rebalancer, absent, cleanup, copy, discard, exchange, handover, join, lead, lost_catalog, out_of_date,
+    second_cluster,
+};
 
 /// Applies the restrictions that follow from the data directory. This must precede all requests and jobs that use records.
 pub async fn restrict(rebalancer: &Rebalancer) {
+    rebalancer.update_handover(rebalancer.view().layout());
+    second_cluster::record_founding(rebalancer).await;
     if may_have_lost_catalog(rebalancer) {
         // The directory of an earlier release lacks the file too. If the store cannot be read, the startup check decides.
         let is_intact = looks_intact(rebalancer).await;
@@ -30,6 +35,7 @@ pub fn start(rebalancer: &Arc<Rebalancer>, joining: Option<JoinRole>) {
     rebalancer.env.job("lead", lead::run(rebalancer.clone()));
     rebalancer.env.job("copy", copy::run(rebalancer.clone()));
     rebalancer.env.job("cleanup", cleanup::run(rebalancer.clone()));
+    rebalancer.env.job("cleanup", handover::run(rebalancer.clone()));
     rebalancer.env.job("catalog", exchange::spread(rebalancer.clone()));
     rebalancer.env.job("discard", discard::run(rebalancer.clone()));
     rebalancer.env.job("absence", out_of_date::run(rebalancer.clone()));

@@ -7,12 +7,12 @@
 //! 2. `propose` has the voters agree on the new layout, and each node switches to it in `adopt`.
 //! 3. `lead` drives the change through its stages, while `copy` fetches data on the next owners. `absent` lets the
 //!    change continue without a next owner that is down.
-//! 4. `cleanup` deletes the data from the previous owners.
+//! 4. `cleanup` deletes the data from the previous owners. `handover` decides whether a former member may pass it on.
 //!
 //! A change of the catalog starts in `catalog` and takes the same path through `propose` and `adopt`. `exchange`
 //! carries decided layouts and catalogs between nodes, and `discard` deletes the data of dropped namespaces.
 //! `out_of_date` records the member that garbage collection does without, and `lost_catalog` finds that member again
-//! after the loss of the data directory.
+//! after the loss of the data directory. `second_cluster` detects a founder that has lost it.
 //!
 //! [`dynamomini_placement::layout`] defines layouts and the conditions for advancing a change.
 
@@ -25,6 +25,7 @@ pub mod convert;
 mod copy;
 pub mod discard;
 mod exchange;
+mod handover;
 mod impose;
 mod jobs;
 mod join;
@@ -36,6 +37,7 @@ mod out_of_date;
 mod progress;
 mod propose;
 mod recipients;
+mod second_cluster;
 mod serve;
 mod state_file;
 mod task_file;
@@ -71,7 +73,9 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::handover::Handover;
 use crate::progress::ProgressTracker;
+use crate::second_cluster::Founded;
 use crate::state_file::{Files, SavedLayout, SavedVote, save};
 use crate::task_file::Tasks;
 
@@ -224,7 +228,8 @@ impl Rebalancer {
 
     /// Checks whether this node may have lost its data directory, and has not heard from the other owners since.
     fn may_have_forgotten_changes(&self) -> bool {
-        let may_have_lost_files = self.view().version() == 0 || self.ownership.state().abstains_until.is_some();
+        let has_no_files = self.view().version() == 0 && !self.ownership.was_informed;
+        let may_have_lost_files = has_no_files || self.ownership.state().abstains_until.is_some();
         let gate = self.replica.gate();
         let is_checking = gate.is_startup_check_pending() && !gate.is_blocked_by_full_disk();
         may_have_lost_files && (is_checking || gate.catching_up().is_some())
@@ -294,6 +299,8 @@ pub struct Ownership {
     layout_changed: Notify,
     /// Notified when a task is paused or resumed, or when the leader requests a copy.
     pause_changed: Notify,
+    /// Notified when this node is denied its handover, or finds that it has founded a second cluster.
+    pub exclusion_changed: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -319,6 +326,9 @@ struct OwnershipState {
     handed_over: BTreeSet<TreeId>,
     /// Whether this node has ever had a role. This distinguishes a removed node from one that has yet to join.
     was_member: bool,
+    handover: Handover,
+    /// `None` unless this node has founded a cluster alone.
+    founded: Option<Founded>,
     abstains_until: Option<Instant>,
     obstacles: Vec<Obstacle>,
     /// The time at which this node learned of the current change, in Unix milliseconds. It is 0 if the node learned of
@@ -360,6 +370,7 @@ impl Ownership {
         }
         state.vote = vote.unwrap_or_default();
         state.has_missed_copy = files.missed_copy.load_value()? == Some(true);
+        state.founded = files.founder.load_value()?;
         let was_informed = files.informed.load_value()? == Some(true);
 
         let ownership = Self {
@@ -374,6 +385,7 @@ impl Ownership {
             tasks: Tasks::open(data_dir)?,
             layout_changed: Notify::new(),
             pause_changed: Notify::new(),
+            exclusion_changed: Notify::new(),
         };
         let (layout, catalog) = layout.map(|saved| (saved.layout, saved.catalog)).unzip();
         Ok((ownership, layout, catalog.unwrap_or_default()))
@@ -423,6 +435,14 @@ impl OwnershipChanges for Ownership {
 
     fn has_cleaned_up(&self, version: u64) -> bool {
         self.state().cleaned_up == version
+    }
+
+    fn is_former_member(&self) -> bool {
+        self.state().handover != Handover::Unrestricted
+    }
+
+    fn may_hand_over(&self) -> bool {
+        self.state().handover.is_allowed()
     }
 }
 

@@ -11,9 +11,9 @@ use dynamomini_repair::recovery::is_given_up;
 use dynamomini_replica::read_gate::RecoveryPhase;
 use futures_util::future::join_all;
 
-use crate::Rebalancer;
 use crate::exchange::EXCHANGE_TIMEOUT;
 use crate::state_file::save;
+use crate::{ABSTAIN_PERIOD, Rebalancer};
 
 /// The number of members with a catalog of their own that include one which is not out of date.
 const SOURCES_MIN: usize = 2;
@@ -33,6 +33,8 @@ pub(super) async fn recover(rebalancer: Arc<Rebalancer>) {
     if rebalancer.peers.is_catalog_lost() {
         fetch_catalog(&rebalancer).await;
         rebalancer.peers.set_catalog_lost(false);
+        // The file also tells the next process that no ballot in progress has a lost vote of this node.
+        pause(ABSTAIN_PERIOD.saturating_sub(rebalancer.repairer.started.elapsed())).await;
     }
 
     loop {

@@ -10,18 +10,20 @@ use std::time::Duration;
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::env::{pause, track, wait_idle};
+use dynamomini_gossip::members::peer::Access;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::{Epoch, NodeId};
 use dynamomini_placement::catalog::{Catalog, CatalogError, OutOfDate, Proposal};
 use dynamomini_placement::layout::Layout;
 use dynamomini_placement::view::ClusterView;
 use dynamomini_repair::gc;
-use dynamomini_repair::recovery::mark_absent;
 use dynamomini_repair::recovery::out_of_date::{discard_records, stop_serving};
+use dynamomini_repair::recovery::{become_witness, find_witnesses, is_given_up, is_witness, mark_absent};
+use dynamomini_wire::layout::LayoutRequest;
 use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
-use crate::{Rebalancer, poll_interval, propose, wait_for_change};
+use crate::{Rebalancer, poll_interval, propose, request_node, wait_for_change};
 
 /// The timeout for each step of a change of the catalog.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,6 +62,7 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
             }
         } else if let Some(member) = view.catalog().absent_member() {
             track("mark the absent member in the store", "", &mark_absent(&rebalancer.repairer, member).await);
+            track("become a witness for the absent member", "", &witness_absence(rebalancer, &view).await);
         }
         let Some(out_of_date_after) = rebalancer.out_of_date_after else {
             wait_idle(
@@ -93,6 +96,27 @@ async fn record_absence(rebalancer: &Arc<Rebalancer>, agreed: &ClusterView, memb
     Ok(())
 }
 
+/// Makes this node a witness for the absent member, unless it already is one or has to wait for another member.
+async fn witness_absence(rebalancer: &Arc<Rebalancer>, view: &ClusterView) -> Result<(), String> {
+    let Some(entry) = view.catalog().out_of_date else { return Ok(()) };
+    let others: Vec<NodeId> = view.others().filter(|member| *member != entry.member).collect();
+    let is_ready = view.members().contains_key(&rebalancer.id)
+        && rebalancer.replica.is_caught_up()
+        && others.iter().all(|member| rebalancer.peer(*member).accepts(Access::Read));
+    if !is_ready || is_witness(&rebalancer.repairer, entry).await.map_err(|error| error.to_string())? {
+        return Ok(());
+    }
+
+    // A member that has not adopted the entry could still acknowledge a write together with the absent member.
+    let enforce = async |member: NodeId| {
+        rebalancer.push(member, STEP_TIMEOUT).await?;
+        request_node(&rebalancer.peers, member, LayoutRequest::Enforce(entry.since), STEP_TIMEOUT).await
+    };
+    try_join_all(others.into_iter().map(enforce)).await.map_err(|error| error.reason.text)?;
+    rebalancer.enforce(entry.since).await.map_err(|error| error.to_string())?;
+    become_witness(&rebalancer.repairer, entry).await
+}
+
 /// Removes the entry of a node that is no longer a member in `view`. It is then treated like any other former member.
 async fn remove_entry(rebalancer: &Arc<Rebalancer>, view: &ClusterView, entry: OutOfDate) -> Result<(), String> {
     let is_current =
@@ -115,12 +139,13 @@ async fn step_of_return(
     // If this node was absent again in the meantime, the catalog has another entry, and the comparison is void.
     let is_current = |view: &ClusterView| view.catalog().out_of_date == Some(entry);
     if !entry.is_returning {
-        change(rebalancer, &is_current, &|since| Some(OutOfDate { since, is_returning: true, ..entry })).await
+        change(rebalancer, &is_current, &|_| Some(OutOfDate { is_returning: true, ..entry })).await
     } else if progress.discarded_under != Some(entry) {
         discard_records(&rebalancer.repairer, entry).await?;
         progress.discarded_under = Some(entry);
         Ok(())
     } else {
+        find_witnesses(&rebalancer.repairer, entry).await;
         change(rebalancer, &is_current, &|_| None).await?;
         tracing::info!("discarded the records that were out of date; catching up");
         Ok(())
@@ -139,10 +164,11 @@ async fn change(
         return Err("failed to reach a majority of the members".to_owned());
     }
     // A voter that has lost its data directory does not count, and may be waiting for this node. No change can be
-    // missed if all voters respond.
+    // missed if all voters respond, apart from those whose loss an operator has accepted.
     if let Err(error) = rebalancer.await_intact_majority(deadline()).await {
         let voters: Vec<NodeId> = rebalancer.view().layout().voters().map(ClusterHash::node_id).collect();
-        let pulls = voters.into_iter().filter(|voter| *voter != rebalancer.id).map(|voter| rebalancer.pull(voter));
+        let is_needed = |voter: &NodeId| *voter != rebalancer.id && !is_given_up(&rebalancer.repairer, *voter);
+        let pulls = voters.into_iter().filter(is_needed).map(|voter| rebalancer.pull(voter));
         try_join_all(pulls).await.map_err(|_| error.to_string())?;
     }
 

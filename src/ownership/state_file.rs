@@ -103,6 +103,8 @@ pub(super) struct Files {
     pub(super) informed: StateFile,
     /// Holds `true` from before the node saves a layout whose copy it has missed until it has caught up.
     pub(super) missed_copy: StateFile,
+    /// Exists if the node has founded a cluster alone.
+    pub(super) founder: StateFile,
 }
 
 impl Files {
@@ -115,7 +117,8 @@ impl Files {
         let last_vote = vote.load_as(SavedVote::decode)?;
         let informed = StateFile::new(data_dir, "informed", b"DMINFOR1");
         let missed_copy = StateFile::new(data_dir, "missed-copy", b"DMMISSE1");
-        Ok((Self { layout, vote, informed, missed_copy }, last_layout, last_vote))
+        let founder = StateFile::new(data_dir, "founder", b"DMFOUNR1");
+        Ok((Self { layout, vote, informed, missed_copy, founder }, last_layout, last_vote))
     }
 }
 

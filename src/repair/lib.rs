@@ -30,7 +30,7 @@ use rand::Rng;
 use tokio::time::Instant;
 
 use crate::gc::GcState;
-use crate::recovery::Recovery;
+use crate::recovery::{Founding, Recovery};
 use crate::sync::SyncState;
 
 /// The interface from repair to ownership changes, which are implemented in a higher layer.
@@ -43,6 +43,12 @@ pub trait OwnershipChanges: Send + Sync {
 
     /// Returns whether this node has deleted all data that it no longer owns under this layout version.
     fn has_cleaned_up(&self, version: u64) -> bool;
+
+    /// Returns whether this node has been removed from a cluster that collects garbage.
+    fn is_former_member(&self) -> bool;
+
+    /// Returns whether this node may send its stored records to others. A former member needs a lease for that.
+    fn may_hand_over(&self) -> bool;
 }
 
 /// The state that the repair jobs share.
@@ -74,13 +80,14 @@ impl Repairer {
         ownership: Arc<dyn OwnershipChanges>,
         replica_timeout: Duration,
         data_dir: Option<PathBuf>,
+        founding: Founding,
         env: &Env,
     ) -> Arc<Self> {
         Arc::new(Self {
             base,
             ownership,
             sync: Arc::new(SyncState::new(env)),
-            recovery: Recovery::new(data_dir),
+            recovery: Recovery::new(data_dir, founding),
             gc: Mutex::default(),
             replica_timeout,
             nonce: env.rng("life").next_u64(),

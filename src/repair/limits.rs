@@ -65,3 +65,6 @@ const _: () = assert!(SYNC_ROOTS_MAX * 32 <= LANE_FRAME_MAX && SYNC_SUMS_MAX * 3
 const _: () = assert!(SYNC_INTERVAL.as_secs() < SYNC_INTERVAL_UNCHANGED.as_secs());
 const _: () = assert!(GC_TREES_MAX * 16 <= FRAME_MAX, "the trees of a round must fit in a frame");
 const _: () = assert!(SURVEY_INTERVAL.as_secs() < EXPIRY_HORIZON.as_secs(), "a value is queued before it expires");
+
+/// The time for which a former member may hand over its records after it has asked the members.
+pub const HANDOVER_LEASE: Duration = Duration::from_secs(10);

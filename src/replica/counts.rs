@@ -21,7 +21,7 @@ use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::record;
 use dynamomini_model::types::{ConflictPolicy, Epoch, Namespace, PartitionId, Partitions};
 use dynamomini_model::version::{Siblings, Version};
-use dynamomini_placement::view::ClusterView;
+use dynamomini_placement::view::{Atomicity, ClusterView};
 use dynamomini_storage::{ScanFilter, ScanKeys, StoreError};
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
@@ -185,13 +185,17 @@ pub struct CountedKeyspace {
     pub partitions: Partitions,
     /// The storage epoch.
     pub(crate) epoch: Epoch,
+    /// Whether the keys with the reserved prefix are internal records, which are not counted.
+    has_internal_keys: bool,
 }
 
 impl CountedKeyspace {
     /// Returns the settings of a namespace, or `None` if it does not exist.
     pub fn new(view: &ClusterView, namespace: &Namespace, epoch: Epoch) -> Option<Self> {
         let keyspace = view.keyspace(namespace)?.clone();
-        Some(Self { keyspace, conflict: view.policy(namespace)?.conflict, partitions: view.partitions(), epoch })
+        let conflict = view.policy(namespace)?.conflict;
+        let has_internal_keys = view.atomicity(namespace) != Atomicity::Ordinary;
+        Some(Self { keyspace, conflict, partitions: view.partitions(), epoch, has_internal_keys })
     }
 }
 
@@ -287,7 +291,7 @@ impl KeyCounts {
                 keyspaces.remove(name);
                 continue;
             };
-            let Some(position) = self.counted_position(&key) else { continue };
+            let Some(position) = self.counted_position(&counts.settings, &key) else { continue };
 
             let CountedKeyspace { conflict, partitions, .. } = counts.settings;
             if let Some(tally) = counts.tallies.get_mut(&partitions.of(position)) {
@@ -301,8 +305,8 @@ impl KeyCounts {
     }
 
     /// Returns the position of a namespaced key, unless it is an internal key.
-    fn counted_position(&self, key: &[u8]) -> Option<u64> {
-        if record::internal_kind(key).is_some() { None } else { record::position(&self.hash, key) }
+    fn counted_position(&self, settings: &CountedKeyspace, key: &[u8]) -> Option<u64> {
+        if settings.has_internal_keys && record::is_reserved(key) { None } else { record::position(&self.hash, key) }
     }
 
     /// Returns the totals of those partitions that have a tally for `wall_ms`, and starts tracking the keyspace.
@@ -356,7 +360,7 @@ struct Recount<'a> {
 
 impl Recount<'_> {
     fn add(&mut self, key: &[u8], presence: Presence) {
-        let Some(position) = self.counts.counted_position(key) else { return };
+        let Some(position) = self.counts.counted_position(&self.settings, key) else { return };
         let key = presence.counted(position, self.settings.conflict);
         if key.until > self.wall_ms {
             self.live.add(key);
@@ -379,7 +383,7 @@ impl Recount<'_> {
         // A change that is in flight will be applied to the tally, which must therefore have the state before it.
         for change in in_flight.iter().flatten() {
             if record::keyspace_of(&change.key) == Some(self.settings.keyspace.as_str())
-                && let Some(position) = self.counts.counted_position(&change.key)
+                && let Some(position) = self.counts.counted_position(&self.settings, &change.key)
                 && partition.holds(position)
             {
                 let Some(before) = change.before else { return self.live };
@@ -459,7 +463,7 @@ impl Replica {
         wall_ms: u64,
     ) -> Result<(Option<KeyTotals>, usize), StoreError> {
         let prefix = settings.keyspace.key(&[]);
-        let excluded = record::internal_range(&prefix);
+        let excluded = record::internal_range(&prefix).filter(|_| settings.has_internal_keys);
         let size = (self.engine.header_page_max(), limits::TREE_PAGE_BYTES);
         let mut recount = self.counts.begin_scan(settings, partition, wall_ms);
         let filter = ScanFilter::LiveHeaders(recount.tally.valid.start);
@@ -520,9 +524,15 @@ mod tests {
             let partitions = Partitions::new(16).unwrap();
             let partition = partitions.nth(0);
             let keys = (0_u32..).map(|number| keyspace.key(number.to_string().as_bytes()));
-            let keys = keys.filter(|key| partition.holds(counts.counted_position(key).unwrap())).take(KEYS).collect();
-            let settings =
-                CountedKeyspace { keyspace, conflict: ConflictPolicy::Siblings, partitions, epoch: Epoch(1) };
+            let keys =
+                keys.filter(|key| partition.holds(record::position(&counts.hash, key).unwrap())).take(KEYS).collect();
+            let settings = CountedKeyspace {
+                keyspace,
+                conflict: ConflictPolicy::Siblings,
+                partitions,
+                epoch: Epoch(1),
+                has_internal_keys: true,
+            };
             Self { counts, settings, partition, keys }
         }
 

@@ -2,7 +2,8 @@
 //!
 //! A node that may have lost data lists the members that it waits for in the file `awaited`, one name per line. To
 //! accept the loss, the operator renames that file to `abandoned`. The decision therefore covers only the listed
-//! members, and needs no free disk space. The node removes both files when its recovery ends.
+//! members, and needs no free disk space. If that would not end the recovery, the node says why in the file
+//! `awaited-obstacle`. It removes all files when its recovery ends.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,6 +16,7 @@ use crate::files::{read_file, remove_file, replace_file};
 
 const AWAITED: &str = "awaited";
 const ABANDONED: &str = "abandoned";
+const OBSTACLE: &str = "awaited-obstacle";
 /// The maximum size of a file, which is far more than the names of all members need.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
@@ -45,8 +47,23 @@ pub fn write(data_dir: &Path, members: &BTreeSet<NodeName>) -> io::Result<()> {
     replace_file(&data_dir.join(AWAITED), lines.collect::<String>().as_bytes())
 }
 
-/// Removes both files.
+/// Returns the reason why abandoning members would not end the node's recovery, if it would not.
+pub fn read_obstacle(data_dir: &Path) -> io::Result<Option<String>> {
+    let bytes = read_file(&data_dir.join(OBSTACLE), FILE_BYTES_MAX)?;
+    Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
+}
+
+/// Records or removes the reason that [`read_obstacle`] returns.
+pub fn write_obstacle(data_dir: &Path, reason: Option<&str>) -> io::Result<()> {
+    match reason {
+        Some(reason) => replace_file(&data_dir.join(OBSTACLE), reason.as_bytes()),
+        None => remove_file(&data_dir.join(OBSTACLE)),
+    }
+}
+
+/// Removes all files.
 pub fn clear(data_dir: &Path) -> io::Result<()> {
+    remove_file(&data_dir.join(OBSTACLE))?;
     remove_file(&data_dir.join(AWAITED))?;
     remove_file(&data_dir.join(ABANDONED))
 }

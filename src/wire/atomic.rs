@@ -528,13 +528,21 @@ impl RegisterHeader {
 /// Fails if the key is too long or reserved.
 pub fn check_key(key: &[u8]) -> Result<(), ServeError> {
     error::check_key(key)?;
-    if internal_key::is_internal(key) {
-        return Err(ServeError::Invalid(format!(
-            "keys that start with '{}' are reserved",
-            internal_key::PREFIX.escape_ascii()
-        )));
-    }
-    Ok(())
+    check_unreserved(key)
+}
+
+/// Checks that a key does not start with the prefix of the internal records.
+///
+/// # Errors
+/// Fails if the key is reserved.
+#[inline]
+pub fn check_unreserved(key: &[u8]) -> Result<(), ServeError> {
+    if internal_key::is_internal(key) { Err(reserved_key()) } else { Ok(()) }
+}
+
+/// Returns the error for a write to a reserved key.
+pub fn reserved_key() -> ServeError {
+    ServeError::Invalid(format!("keys that start with '{}' are reserved", internal_key::PREFIX.escape_ascii()))
 }
 
 #[cfg(test)]

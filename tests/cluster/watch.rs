@@ -200,7 +200,11 @@ async fn command_prints_changes_and_resumes() {
     client.set("users/3", "cid").await.unwrap();
     let mut watcher = WatchCommand::start(&config, &with_state);
     watcher.wait_for_line("set\tusers/3\tcid").await;
+    let concurrent = run(&["watch", "--config", &config, "users/", "--state", state]).await;
+    assert!(stderr(&concurrent).contains("another watch is using"), "{}", stderr(&concurrent));
     watcher.interrupt().await;
+    let other_prefix = run(&["watch", "--config", &config, "carts/", "--state", state]).await;
+    assert!(stderr(&other_prefix).contains("another namespace or prefix"), "{}", stderr(&other_prefix));
 
     let rejected = run(&["watch", "--config", &config, "--from", "junk"]).await;
     assert!(rejected.status.code() == Some(2) && stderr(&rejected).contains("resume token"));

@@ -18,7 +18,7 @@ use dynamomini::membership::swim::Config;
 use dynamomini::model::rate_limits::RateLimits;
 use dynamomini::net::link::{Link, LinkSettings};
 use dynamomini::net::{BindConfig, Endpoint, EndpointKeys, Expect, PemFile, Socket, TlsMaterial, TransportSettings};
-use dynamomini::node::{AdmissionLimits, Node, OwnershipParts, Parts, ProcessHost, Timeouts};
+use dynamomini::node::{AdmissionLimits, Founding, Node, OwnershipParts, Parts, ProcessHost, Timeouts};
 use dynamomini::placement::layout::{Change, Layout};
 use dynamomini::replication::transfer::JoinRole;
 use dynamomini::storage::{
@@ -123,6 +123,8 @@ pub(crate) struct Setup {
     pub(crate) joins_without_site: bool,
     /// Makes joining nodes name the site `default`.
     pub(crate) joins_default_site: bool,
+    /// Gives the founding members a token, which they lose with their data directory.
+    pub(crate) needs_founding_token: bool,
     /// Gives the first site a name other than `default`.
     pub(crate) names_first_site: bool,
 }
@@ -198,6 +200,8 @@ pub(crate) struct Cluster {
     setup: Setup,
     hosts: BTreeMap<usize, Host>,
     surviving: BTreeMap<usize, SurvivingState>,
+    /// The nodes that have lost their data directory at some time.
+    lost_directories: BTreeSet<usize>,
     /// The number of single-request connections made so far.
     one_off_connections: Cell<usize>,
 }
@@ -275,6 +279,7 @@ impl Cluster {
             setup,
             hosts,
             surviving,
+            lost_directories: BTreeSet::new(),
             one_off_connections,
         };
         for number in 1..=nodes {
@@ -383,6 +388,7 @@ impl Cluster {
 
     /// Deletes the layout and votes of a node that is down.
     pub(crate) fn lose_directory(&mut self, number: usize) {
+        self.lost_directories.insert(number);
         self.surviving.get_mut(&number).unwrap().directory = TempDir::new().unwrap();
     }
 
@@ -437,8 +443,11 @@ impl Cluster {
         if let Some(surviving) = self.surviving.get_mut(&number).filter(|_| self.setup.durability.is_none()) {
             surviving.engine = Some(engine.clone());
         }
+        // The token is in the data directory from the first start on.
+        let has_lost_token = self.setup.needs_founding_token && self.lost_directories.contains(&number);
+        let founding = if has_lost_token { Founding::Denied } else { Founding::Allowed };
         let parts = Parts {
-            ownership: OwnershipParts { data_dir, joining },
+            ownership: OwnershipParts { data_dir, joining, founding },
             gossip: self.gossip(name_number, number),
             cluster,
             engine: engine.clone(),

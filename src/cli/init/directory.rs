@@ -1,4 +1,5 @@
-//! Reads and writes the directory of a cluster. The list of hosts is appended to, and every other file is written once.
+//! Reads and writes the directory of a cluster. The list of hosts and the founding tokens are appended to, and every other
+//! file is written once.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{ErrorKind, Write};
@@ -15,7 +16,7 @@ use ring::digest;
 use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::init::node_config;
-use crate::init::node_config::{REDIS_DIR, REDIS_SOCKET, USERS};
+use crate::init::node_config::{FOUNDING_TOKEN, REDIS_DIR, REDIS_SOCKET, USERS};
 use crate::init::plan::{ExistingCluster, HostEntry, NewNode, Plan, Storage};
 use crate::{limits, provision};
 
@@ -98,7 +99,16 @@ pub(super) fn write(env: &Env, dir: &Path, plan: &Plan) -> anyhow::Result<()> {
     for node in &plan.nodes {
         write_node(env, &dir.join(node.name.as_str()), plan, node, &ca, &users)?;
     }
-    append_hosts(&dir.join(HOSTS), &plan.nodes)?;
+    let hosts = plan.nodes.iter().map(|NewNode { name, host, .. }| format!("{name} {host} ssh={host}"));
+    append_lines(&dir.join(HOSTS), hosts)?;
+
+    // This directory keeps its tokens when the hosts get copies. If a founder is installed again, it asks the new hosts.
+    for entry in &plan.existing {
+        let token = dir.join(entry.name.as_str()).join(FOUNDING_TOKEN);
+        if token.exists() {
+            append_lines(&token, plan.nodes.iter().map(|node| node.host.quic()))?;
+        }
+    }
 
     if plan.is_new_cluster() {
         store::write_public(&dir.join(SETTINGS), &serde_json::to_string_pretty(&plan.settings)?, false)?;
@@ -143,6 +153,12 @@ fn write_node(env: &Env, dir: &Path, plan: &Plan, node: &NewNode, ca: &Authority
     write(CA_CERT, ca.cert_pem())?;
     write("node.toml", &node_config::text(plan, node))?;
     write("install", include_str!("install"))?;
+    if plan.is_new_cluster() {
+        write(
+            FOUNDING_TOKEN,
+            "# Lets the node found the cluster, unless one of the hosts below is already a member.\n",
+        )?;
+    }
     if plan.settings.storage == Storage::Redis {
         let config = provision::redis_config(&node.name, Path::new(REDIS_SOCKET), Path::new(REDIS_DIR), true);
         write("redis.conf", &config)?;
@@ -151,11 +167,12 @@ fn write_node(env: &Env, dir: &Path, plan: &Plan, node: &NewNode, ca: &Authority
     Ok(())
 }
 
-fn append_hosts(path: &Path, nodes: &[NewNode]) -> anyhow::Result<()> {
+fn append_lines(path: &Path, new_lines: impl Iterator<Item = String>) -> anyhow::Result<()> {
     // An editor may have removed the last line break.
     let mut lines = if read_text(path)?.ends_with('\n') { String::new() } else { "\n".to_owned() };
-    for NewNode { name, host, .. } in nodes {
-        lines += &format!("{name} {host} ssh={host}\n");
+    for line in new_lines {
+        lines += &line;
+        lines.push('\n');
     }
     let append = || {
         let mut file = OpenOptions::new().append(true).open(path)?;

@@ -8,6 +8,8 @@ use crate::{limits, provision};
 
 /// The file of Redis users, next to `node.toml`.
 pub(super) const USERS: &str = "redis.users";
+/// The file with which a founding member starts a new cluster, next to `node.toml`.
+pub(super) const FOUNDING_TOKEN: &str = "founding.token";
 /// The socket and the data directory of a node's Redis server. `dynamomini-redis.service` creates both directories.
 pub(super) const REDIS_SOCKET: &str = "/run/dynamomini-redis/socket";
 pub(super) const REDIS_DIR: &str = "/var/lib/dynamomini-redis";
@@ -16,7 +18,10 @@ pub(super) fn text(plan: &Plan, node: &NewNode) -> String {
     let settings = &plan.settings;
     let mut text = format!("# The node on {}. `dynamomini config keys` lists all settings.\n", node.host);
     text += &format!("\n[cluster]\nname = {}\n", toml_string(&settings.name));
-    if !plan.is_new_cluster() {
+    if plan.is_new_cluster() {
+        text += "# The first start consumes this file, so the node founds no second cluster after losing its disk.\n";
+        text += &format!("founding_token = \"{FOUNDING_TOKEN}\"\n");
+    } else {
         let seeds: Vec<String> = plan.existing.iter().take(limits::SEEDS_MAX).map(|entry| entry.host.quic()).collect();
         text += &format!("# The node joins through any of these nodes.\nseeds = {}\n", toml::Value::from(seeds));
     }

@@ -10,8 +10,8 @@ use dynamomini_wire::blob::Blob;
 use dynamomini_wire::command::{Effect, Inputs, Interpreter, KeyChange, LiveValue, Watch};
 use dynamomini_wire::consensus::{KeyCommand, Operation, Submission, Write};
 use dynamomini_wire::error::ServeError;
-use dynamomini_wire::rpc;
 use dynamomini_wire::rpc::KeyContext;
+use dynamomini_wire::{atomic, rpc};
 
 use crate::limits;
 
@@ -25,6 +25,8 @@ pub(super) struct Environment<'a> {
     pub(super) interpreter: Option<&'a dyn Interpreter>,
     /// The limits on the key's namespace, unless every write fits.
     pub(super) quota: Option<&'a QuotaCheck>,
+    /// Whether the key has the reserved prefix, so that commands may only read or delete it.
+    pub(super) is_reserved: bool,
     pub(super) now_ms: u64,
     /// A new ID for the proposal. It is also the random seed for commands that make random choices.
     pub(super) id: RequestId,
@@ -316,6 +318,7 @@ impl Evaluator<'_> {
         let entry = match change {
             KeyChange::Keep => return Ok(reply),
             KeyChange::Delete => None,
+            KeyChange::Put { .. } if self.environment.is_reserved => return Err(atomic::reserved_key()),
             KeyChange::Put { value, expiry } => {
                 rpc::check_value(value.len())?;
                 self.check_quota(value.len())?;
@@ -434,7 +437,15 @@ mod tests {
 
     fn run_all(base: &Siblings, submissions: &[Submission], history: &History, has_time: bool) -> Evaluation {
         let (policy, has_time) = (&NamespacePolicy::default(), &|_| has_time);
-        let environment = Environment { policy, interpreter: Some(&Append), quota: None, now_ms: 1, id: ID, has_time };
+        let environment = Environment {
+            policy,
+            interpreter: Some(&Append),
+            quota: None,
+            is_reserved: false,
+            now_ms: 1,
+            id: ID,
+            has_time,
+        };
         evaluate(base, submissions.iter().map(|submission| (submission, history.clone())), environment)
     }
 

@@ -760,10 +760,12 @@ impl Proposer {
         // The sequencer of an atomic namespace has checked the changes in its register.
         let quota =
             shared.replica.quota_check(&round.key.key).filter(|_| record::internal_kind(&round.key.key).is_none());
+        let is_reserved = record::is_reserved(&round.key.key);
         let submissions = batch.operations.iter().map(|pending| &pending.submission);
         let operations = submissions.zip((0..).map(|index| batch.history(index, round, &base, now)));
         if !batch.operations.iter().any(|pending| shared.has_script(&pending.submission)) {
-            let evaluation = evaluate(state, operations, environment(shared, &round.policy, quota.as_ref(), &|_| true));
+            let environment = environment(shared, &round.policy, quota.as_ref(), is_reserved, &|_| true);
+            let evaluation = evaluate(state, operations, environment);
             return self.on_evaluated(round, base, evaluation, step);
         }
 
@@ -780,7 +782,7 @@ impl Proposer {
                 let slice_end = Instant::now() + limits::SCRIPT_BATCH_TIME;
                 let has_time = |index| Instant::now() < if index < required { deadline } else { slice_end };
                 let operations = operations.iter().map(|(submission, history)| (submission, history.clone()));
-                evaluate(&state, operations, environment(&worker, &policy, quota.as_ref(), &has_time))
+                evaluate(&state, operations, environment(&worker, &policy, quota.as_ref(), is_reserved, &has_time))
             };
             shared.run_scripts(deadline, job).await
         });
@@ -949,10 +951,19 @@ fn environment<'a>(
     shared: &'a Shared,
     policy: &'a NamespacePolicy,
     quota: Option<&'a QuotaCheck>,
+    is_reserved: bool,
     has_time: &'a dyn Fn(usize) -> bool,
 ) -> Environment<'a> {
     let interpreter = shared.interpreter.get().map(|interpreter| &**interpreter);
-    Environment { policy, interpreter, quota, now_ms: shared.env.wall_ms(), id: shared.next_id(), has_time }
+    Environment {
+        policy,
+        interpreter,
+        quota,
+        is_reserved,
+        now_ms: shared.env.wall_ms(),
+        id: shared.next_id(),
+        has_time,
+    }
 }
 
 #[cfg(test)]

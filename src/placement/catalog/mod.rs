@@ -53,7 +53,7 @@ pub struct Catalog {
 pub struct OutOfDate {
     /// The member.
     pub member: NodeId,
-    /// The catalog version that stored this entry.
+    /// The catalog version that recorded the absence. It distinguishes this absence from all others.
     pub since: u64,
     /// Whether the member is back and has stopped serving reads. Garbage collection then waits for it again.
     pub is_returning: bool,

@@ -84,6 +84,11 @@ impl Vote {
         Ok(())
     }
 
+    /// Checks whether this voter has accepted a proposal for a version later than `version`.
+    pub fn has_accepted_after(&self, version: u64) -> bool {
+        self.version > version && self.accepted.is_some()
+    }
+
     /// Promises not to accept any ballot below `ballot`.
     ///
     /// # Errors

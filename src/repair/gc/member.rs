@@ -106,6 +106,9 @@ fn check_ready(repairer: &Repairer, view: &ClusterView, digest: u64) -> Result<(
     if !repairer.replica.is_caught_up() {
         return Err("the node has not caught up");
     }
+    if repairer.gc.lock().postponed_until.is_some_and(|until| Instant::now() < until) {
+        return Err("a removed member may be handing over its records");
+    }
     // The store does not have to guarantee that flushed data is durable (Redis gives no such guarantee). If a store
     // restarts with less data, the loss is detected and the node catches up. A read-only store also takes part in the
     // round, because the purge frees space.

@@ -168,9 +168,9 @@ async fn deliver_to(repairer: &Arc<Repairer>, target: NodeId) -> bool {
 }
 
 /// Returns whether hints can be delivered to the target now. A rolled-back tree must be checked first, because it may
-/// hold records whose tombstones the other nodes have already dropped.
-fn can_deliver(base: &NodeHandles, target: NodeId) -> bool {
-    is_reachable(base, target) && base.replica.serves(ReadScope::Any)
+/// hold records whose tombstones the other nodes have already dropped. So may a former member.
+fn can_deliver(repairer: &Repairer, target: NodeId) -> bool {
+    is_reachable(repairer, target) && repairer.replica.serves(ReadScope::Any) && repairer.ownership.may_hand_over()
 }
 
 /// Delivers a bucket hint, or counts it in `remaining`. Returns `false` if a delivery was attempted and failed.

@@ -24,7 +24,14 @@ use dynamomini_wire::status::STARTUP_CHECK_PENDING;
 use dynamomini_wire::sync::TreeId;
 
 use crate::Repairer;
+use crate::recovery::Founding;
 use crate::recovery::pairs::layout_sources;
+
+const NO_FOUNDING_TOKEN: &str = "the store is empty and the founding token is gone, so the node waits until the existing \
+                                 cluster contacts it; if all members have lost their data, create the file \
+                                 founding.token in the data directory and restart the node";
+const NO_MAJORITY: &str = "the node is out of date, and can return only while a majority of the members is up; start \
+                           them, or remove them with `dynamomini cluster remove --without-majority`";
 
 /// Checks whether the layout has declared a member dead, or an operator has abandoned it.
 pub fn is_given_up(repairer: &Repairer, member: NodeId) -> bool {
@@ -55,6 +62,20 @@ fn awaited(repairer: &Repairer) -> BTreeSet<NodeName> {
     members.into_iter().map(|member| view.name_of(member)).collect()
 }
 
+/// Returns the reason why giving up the awaited members would not end this node's recovery, if it would not.
+fn obstacle(repairer: &Repairer) -> Option<&'static str> {
+    let view = repairer.view();
+    let is_awaiting = repairer.replica.gate().phase() == RecoveryPhase::AwaitingMembers;
+    if is_awaiting && view.version() == 0 && repairer.recovery.founding == Founding::Denied {
+        return Some(NO_FOUNDING_TOKEN);
+    }
+
+    let is_out_of_date = view.catalog().out_of_date.is_some_and(|entry| entry.member == repairer.id);
+    let voters: Vec<NodeId> = view.layout().voters().map(ClusterHash::node_id).collect();
+    let is_up = |voter: &&NodeId| **voter == repairer.id || repairer.peer(**voter).is_connected();
+    (is_out_of_date && 2 * voters.iter().filter(is_up).count() <= voters.len()).then_some(NO_MAJORITY)
+}
+
 fn list(names: &BTreeSet<NodeName>) -> String {
     names.iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ")
 }
@@ -72,6 +93,9 @@ pub fn not_ready_reason(repairer: &Repairer) -> Option<String> {
         // Without other members, the check is over at once.
         RecoveryPhase::Checking if repairer.view().others().next().is_none() => None,
         RecoveryPhase::Checking => Some(format!("{STARTUP_CHECK_PENDING}{}", waiting())),
+        RecoveryPhase::AwaitingMembers if unreported(repairer).is_empty() && obstacle(repairer).is_some() => {
+            Some(format!("{STARTUP_CHECK_PENDING}: {NO_FOUNDING_TOKEN}"))
+        }
         RecoveryPhase::AwaitingMembers => Some(format!(
             "{STARTUP_CHECK_PENDING}: the store is empty, which is a first start only if no member remembers \
              this node{}",
@@ -109,6 +133,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
 
     loop {
         let (mut logged, mut saved) = (BTreeSet::new(), None);
+        let mut saved_obstacle = None;
         while is_recovering(gate) {
             let abandoned = access(repairer, dynamomini_storage::awaited::read_abandoned).await.unwrap_or_default();
             for name in abandoned {
@@ -120,6 +145,16 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
             // The pause also gives the members that are up time to connect.
             pause(limits::POLL_INTERVAL).await;
             send_served_trees(repairer);
+            let obstacle = obstacle(repairer);
+            if saved_obstacle != Some(obstacle) {
+                if let Some(reason) = obstacle {
+                    tracing::warn!(reason, "this node cannot finish its recovery");
+                }
+                let write = move |data_dir: &Path| dynamomini_storage::awaited::write_obstacle(data_dir, obstacle);
+                let is_saved = access(repairer, write).await.is_some() || repairer.recovery.data_dir.is_none();
+                saved_obstacle = is_saved.then_some(obstacle);
+            }
+
             let awaited = awaited(repairer);
             if awaited != logged && !awaited.is_empty() {
                 tracing::warn!(

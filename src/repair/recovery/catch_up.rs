@@ -39,7 +39,7 @@ use crate::Repairer;
 use crate::recovery::pairs::{co_owners, layout_sources, owned_trees, pairs};
 use crate::recovery::{
     MACHINE_CRASHED, MISSED_COPY, RETRY_INTERVAL, accepted_loss, awaited, checkpoints, is_precaution, lost_hints,
-    promises,
+    promises, witnesses,
 };
 use crate::sync::records::{LeafRange, LeafRecord, walk};
 use crate::sync::{DescentResult, Pair, Purpose, descend, sync_pairs};
@@ -143,7 +143,9 @@ impl<'a> CatchUp<'a> {
             let owned = owned_trees(repairer);
             let mut pending: Vec<TreeId> = owned.iter().filter(|tree| !self.complete.contains(tree)).copied().collect();
 
-            let dispensable = dispensable_member(repairer, &owned).await;
+            let mut dispensable = witnesses::dispensable_owners(repairer, &owned);
+            coverage::reached_if(!dispensable.is_empty(), Branch::ReturnedWithoutOwner);
+            dispensable.extend(dispensable_member(repairer, &owned).await);
             *repairer.recovery.dispensable.lock() = dispensable;
             let rejecting = rejecting_owners(repairer, self.began).await;
             *repairer.recovery.rejecting.lock() = rejecting;
@@ -198,6 +200,7 @@ impl<'a> CatchUp<'a> {
         lost_hints::recreate(repairer).await.map_err(|error| error.to_string())?;
         if checkpoints::caught_up(repairer, self.generation).await.map_err(|error| error.to_string())? {
             coverage::reached(Branch::CaughtUp);
+            *repairer.recovery.witnesses.lock() = None;
             tracing::info!(took = ?self.began.elapsed(), "caught up; serving reads again");
         }
         Ok(())
@@ -402,7 +405,7 @@ impl<'a> CatchUp<'a> {
 /// A precaution soon stops waiting for an owner that is down, is distant, cannot read or may be stalled, because requests
 /// may need this node for their quorum.
 fn is_needed(repairer: &Repairer, owner: NodeId, began: Instant) -> bool {
-    if *repairer.recovery.dispensable.lock() == Some(owner) {
+    if repairer.recovery.dispensable.lock().contains(&owner) {
         return false;
     }
     let peer = repairer.peer(owner);

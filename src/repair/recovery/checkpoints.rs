@@ -27,8 +27,8 @@ use rand::Rng;
 use tokio::time::{Instant, timeout};
 
 use crate::recovery::pairs::{co_owners, owned_trees};
-use crate::recovery::{MACHINE_CRASHED, RETRY_INTERVAL, awaited, last_seen_writes};
-use crate::{Repairer, limits};
+use crate::recovery::{Founding, MACHINE_CRASHED, RETRY_INTERVAL, awaited, last_seen_writes};
+use crate::{Repairer, gc, limits};
 
 /// The longest time for which requests wait while the other members report what they have seen in this node's store
 /// (the startup query).
@@ -39,6 +39,8 @@ const MAJORITY_TIMEOUT: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// The delay between two later attempts, while the node cannot vote without further responses.
 const SLOW_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The time for which [`Founding::Delayed`] waits for an existing cluster.
+const FOUNDING_DELAY: Duration = Duration::from_secs(5);
 /// The timeout for one checkpoint request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval between checkpoints while there are writes.
@@ -50,7 +52,7 @@ const ROLLED_BACK: &str = "the store was rolled back to an older copy, or the no
 const LOST_RECORDS: &str = "the store has lost records; if no other replica has them, run `dynamomini accept-loss`";
 /// A special checkpoint sequence number. It marks a former or absent member that missed a purge of tombstones. If that
 /// node returns, its store counts as rolled back, whatever it contains.
-const MISSED_PURGE: u64 = u64::MAX;
+pub(super) const MISSED_PURGE: u64 = u64::MAX;
 
 /// Runs the startup query, and then the loop that writes and sends checkpoints and detects lost writes.
 pub(crate) async fn run(repairer: Arc<Repairer>) {
@@ -91,7 +93,11 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
 
 /// Sends `checkpoint` to a member. Returns the latest checkpoint and the latest writes that the member remembers for
 /// this node.
-async fn exchange_checkpoint(peers: &Peers, peer: NodeId, checkpoint: Option<Checkpoint>) -> Option<LastSeen> {
+pub(super) async fn exchange_checkpoint(
+    peers: &Peers,
+    peer: NodeId,
+    checkpoint: Option<Checkpoint>,
+) -> Option<LastSeen> {
     let response = peers.request(peer, Request::Checkpoint(checkpoint), CallOptions::internal(REQUEST_TIMEOUT)).await;
     track("exchange checkpoints with a member", peer, &response);
     if let Ok(Reply::Checkpoint(seen)) = response { Some(seen) } else { None }
@@ -210,7 +216,13 @@ async fn assess_store(repairer: &Repairer) -> Option<Checkpoint> {
         // owns nothing that it could have lost, and a majority is enough to admit it.
         let owns_data = repairer.view().layout().current.has(&repairer.own_name());
         let may_be_new = awaited::unreported(repairer).is_empty() || !owns_data && seen.has_majority(repairer);
-        let assessment = try_assess_store(repairer, &seen, may_be_new).await;
+        let may_found = match repairer.recovery.founding {
+            Founding::Allowed => true,
+            Founding::Delayed => began.elapsed() >= FOUNDING_DELAY,
+            Founding::Denied => false,
+        };
+        let is_founder = owns_data && repairer.view().version() == 0;
+        let assessment = try_assess_store(repairer, &seen, may_be_new && (may_found || !is_founder)).await;
         track("read or write the startup checkpoint", "", &assessment);
         match assessment {
             Ok(Assessment::Current(checkpoint)) => return Some(checkpoint),
@@ -429,7 +441,8 @@ pub(super) async fn caught_up(repairer: &Repairer, generation: u64) -> Result<bo
 /// other process uses this node's name, because the members' checkpoints could otherwise describe the other process's
 /// store.
 async fn send_checkpoint(repairer: &Repairer, sent: &mut BTreeMap<NodeId, Checkpoint>) {
-    if !repairer.gossip.owns_name() {
+    // A former member must not replace a mark that a member has lost, or make itself known to a new member.
+    if !repairer.gossip.owns_name() || repairer.ownership.is_former_member() {
         return;
     }
 
@@ -524,8 +537,16 @@ pub fn serve_checkpoint<'a>(
             let _guard = repairer.recovery.checkpoint_lock.lock().await;
             let epoch = repairer.replica.epoch();
             let known = repairer.replica.checkpoint_of(peer).await?;
-            // The mark of `mark_absent` must last until the member has been readmitted.
-            let reported = reported.filter(|_| !repairer.peer(peer).is_out_of_date);
+            let is_marked = known.is_some_and(|known| known.sequence == MISSED_PURGE);
+            let is_member = repairer.view().members().contains_key(&peer);
+            if !is_member && known.is_some() && !is_marked && reported.is_none() {
+                // The response may grant a lease. The lock orders this before or after the marks of a round.
+                gc::postpone_for_handover(repairer);
+            }
+
+            // A mark must last until the node has been readmitted.
+            let keeps_mark = repairer.peer(peer).is_out_of_date || is_marked && !is_member;
+            let reported = reported.filter(|_| !keeps_mark);
             if let Some(reported) = reported.filter(|reported| {
                 known.is_none_or(|known| reported.is_ahead_of(&known) && !known.is_ahead_of(reported))
             }) {

@@ -13,12 +13,14 @@
 //! A member's silence proves nothing, so a node that may have lost data waits for the members that are down
 //! ([`awaited`]). Meanwhile it serves the trees that it does not share with them.
 //!
-//! A node that returns from a long absence takes one more step before it catches up ([`out_of_date`]).
+//! A node that returns from a long absence takes one more step before it catches up ([`out_of_date`]), and then needs
+//! only one other owner of each tree ([`witnesses`]).
 
 pub(super) mod accepted_loss;
 pub(super) mod awaited;
 pub(super) mod catch_up;
 pub(super) mod checkpoints;
+mod handover_lease;
 mod last_seen_writes;
 mod lost_hints;
 pub mod out_of_date;
@@ -26,6 +28,7 @@ mod pairs;
 pub(super) mod promises;
 mod steps;
 mod tasks;
+mod witnesses;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -37,8 +40,10 @@ pub(crate) use checkpoints::{store_checkpoints, write_checkpoint};
 use dynamomini_common::log_limiter::LogLimiter;
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::types::NodeId;
+pub use handover_lease::{LeaseReply, request_handover_lease};
 use parking_lot::Mutex;
 pub use tasks::tasks;
+pub use witnesses::{become_witness, find_witnesses, is_witness};
 
 /// The delay between retries during recovery.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -53,6 +58,18 @@ pub const MISSED_COPY: &str = "the node gained partitions while it was down";
 /// the evidence of that.
 fn is_precaution(base: &NodeHandles) -> bool {
     matches!(base.replica.gate().catching_up(), Some(MACHINE_CRASHED | MISSED_COPY))
+}
+
+/// Whether a founding member may start a new cluster, if its store is empty and no member remembers it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Founding {
+    /// The node has its founding token, or needs none.
+    #[default]
+    Allowed,
+    /// The node has its token, but first gives its seeds the time to report an existing cluster.
+    Delayed,
+    /// The token is gone, so the node has been started before and has lost its disk.
+    Denied,
 }
 
 /// The state that the recovery jobs share.
@@ -73,8 +90,11 @@ pub(crate) struct Recovery {
     progress: Mutex<Option<catch_up::CatchUpProgress>>,
     /// The progress within a pass.
     steps: steps::Steps,
-    /// The member that is out of date, if catching up can do without it.
-    dispensable: Mutex<Option<NodeId>>,
+    /// The owners that catching up can do without, because another store has the writes that they share with this node.
+    dispensable: Mutex<Vec<NodeId>>,
+    /// The witnesses for this node, from its return until it has caught up.
+    witnesses: Mutex<Option<witnesses::Witnesses>>,
+    founding: Founding,
     /// The owners that a precaution does without, because they have lost their catalog and exchange no records.
     rejecting: Mutex<Vec<NodeId>>,
     /// The owners that have long kept this node from comparing its records, while it is out of date itself.
@@ -84,7 +104,7 @@ pub(crate) struct Recovery {
 }
 
 impl Recovery {
-    pub(super) fn new(data_dir: Option<PathBuf>) -> Self {
+    pub(super) fn new(data_dir: Option<PathBuf>, founding: Founding) -> Self {
         Self {
             reported_members: Mutex::default(),
             checkpoint_lock: tokio::sync::Mutex::default(),
@@ -94,6 +114,8 @@ impl Recovery {
             progress: Mutex::default(),
             steps: steps::Steps::default(),
             dispensable: Mutex::default(),
+            witnesses: Mutex::default(),
+            founding,
             rejecting: Mutex::default(),
             comparison_needs: Mutex::default(),
             settling_needs: Mutex::default(),

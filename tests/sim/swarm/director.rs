@@ -202,10 +202,39 @@ impl Director {
         }
         self.bursts(round, 4, FAST).await;
 
-        if rng.random_bool(0.5) {
+        // With sites, the two members may be the only owners of a tree.
+        let may_fail_again = self.cluster.has_out_of_date_member() && !self.plan.has(Feature::Sites);
+        if may_fail_again && self.plan.has(Feature::SecondFailure) {
+            self.return_during_second_failure(round, node).await;
+        } else if rng.random_bool(0.5) {
             self.injector.heal(&mut self.cluster).await;
             self.inject_faults(round, None, false).await;
         }
+    }
+
+    /// Kills another member, and brings the absent one back. That member must catch up from the remaining owners.
+    async fn return_during_second_failure(&mut self, round: &Round, absent: usize) {
+        let mut rng = round.rng("second failure");
+        let others: Vec<usize> = self.cluster.running().into_iter().filter(|node| *node != absent).collect();
+        let failed = *others.choose(&mut rng).unwrap();
+        self.injector.begin(&mut self.cluster, Fault::Kill, failed, Duration::MAX, &mut rng).await;
+        self.injector.heal_except(&mut self.cluster, failed).await;
+
+        let began = Instant::now();
+        let view = |cluster: &Cluster| cluster.node(absent).local().view();
+        // The member does not know of its absence at first.
+        self.bursts(round, 8, SLOW).await;
+        while view(&self.cluster).catalog().out_of_date.is_some()
+            || self.cluster.node(absent).observer().is_catching_up()
+        {
+            if began.elapsed() > RECOVERY_TIMEOUT {
+                let problem = format!("n{absent} does not return from its absence while n{failed} is down");
+                self.violations.push(Symptom::NoRecovery.with(problem));
+                return;
+            }
+            self.bursts(round, 1, 2 * SLOW).await;
+        }
+        self.bursts(round, 4, SLOW).await;
     }
 
     /// If some faults are lasting, lets the others end and the cluster settle, and then checks how it copes.

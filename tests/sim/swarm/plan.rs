@@ -97,6 +97,12 @@ pub(super) enum Feature {
     Restores,
     /// Scripts scan, count and flush an atomic database.
     Databases,
+    /// A client deletes keys with every kind of context.
+    Deletes,
+    /// A client watches the keys that another one creates.
+    Watches,
+    /// The watched namespace is atomic.
+    AtomicWatches,
     OwnershipChange,
     /// A second round of faults begins while the nodes remove the tombstones of the first.
     GarbageCollection,
@@ -109,10 +115,12 @@ pub(super) enum Feature {
     ColdStart,
     /// A node is down, paused or cut off for so long that the others collect garbage without it.
     Absence,
+    /// Another member is killed just before the absent one returns.
+    SecondFailure,
 }
 
 /// Every feature, with the percentage of seeds that select it. Features that need much simulated time are rarer.
-const FEATURES: [(Feature, u32); 51] = [
+const FEATURES: [(Feature, u32); 56] = [
     (Feature::MoreNodes, 40),
     (Feature::Sites, 25),
     (Feature::LossyNetwork, 40),
@@ -159,12 +167,16 @@ const FEATURES: [(Feature, u32); 51] = [
     (Feature::Streams, 20),
     (Feature::Restores, 12),
     (Feature::Databases, 12),
+    (Feature::Deletes, 15),
+    (Feature::Watches, 20),
+    (Feature::AtomicWatches, 65),
     (Feature::OwnershipChange, 25),
     (Feature::GarbageCollection, 8),
     (Feature::Outage, 45),
     (Feature::DeadMember, 15),
     (Feature::ColdStart, 8),
     (Feature::Absence, 4),
+    (Feature::SecondFailure, 50),
 ];
 
 /// Every knob, with the divisors from which a seed chooses.
@@ -196,6 +208,7 @@ pub(super) const QUEUE: &str = "queue";
 pub(super) const STREAMS: &str = "streams";
 pub(super) const ANNOUNCED: &str = "announced";
 pub(super) const RESTORED: &str = "restored";
+pub(super) const WATCHED: &str = "watched";
 /// The namespace of database 1.
 pub(super) const DATABASE: &str = "database";
 
@@ -367,6 +380,7 @@ impl Plan {
             self.has(Feature::Announcements).then(|| namespace(ANNOUNCED)),
             self.has(Feature::Restores).then(|| namespace(RESTORED)),
             self.has(Feature::Databases).then(|| namespace(DATABASE)),
+            (self.has(Feature::Watches) && self.has(Feature::AtomicWatches)).then(|| namespace(WATCHED)),
         ];
         Setup {
             atomic: atomic.into_iter().flatten().collect(),
@@ -428,6 +442,7 @@ impl Plan {
             (Some(Feature::Databases), DATABASE, strict(Consistency::Quorum)),
             (Some(Feature::LargeValues), VALUES, strict(Consistency::Quorum)),
             (Some(Feature::Collections), COLLECTIONS, strict(Consistency::Quorum)),
+            (Some(Feature::Watches), WATCHED, strict(Consistency::Quorum)),
             (None, SHARED, strict(Consistency::Quorum)),
         ];
         let used = namespaces.into_iter().filter(|(user, ..)| user.is_none_or(|feature| self.has(feature)));

@@ -46,6 +46,10 @@ enum Bug {
     NoDrain,
     /// The others accept a message that the member has sent before it was readmitted.
     DelayedMessageIsAccepted,
+    /// An owner becomes a witness while another owner can still acknowledge a write together with the member.
+    EarlyWitness,
+    /// The member catches up from an owner that has lost its disk, instead of from a witness.
+    NoWitness,
 }
 
 impl World {
@@ -220,6 +224,60 @@ fn run_history(seed: u64, bug: Bug) -> (bool, usize) {
 
     let mut world = model.0.into_inner();
     (world.converges_correctly(), world.purged - purged_before)
+}
+
+/// Lets the member return while one owner is down. Returns whether the member and the other owner, which are a read
+/// quorum, show every acknowledged write.
+fn returns_during_second_failure(seed: u64, bug: Bug) -> bool {
+    let mut world = World::new(seed, Omission::Nothing);
+    let write = |world: &mut World, one: usize, other: usize| {
+        let delete = world.rng.random_bool(0.3);
+        // The coordinator may have missed earlier writes, which then become siblings.
+        world.write_with(one, other, delete);
+        world.messages.clear();
+    };
+    for (one, other) in [(ABSENT, STABLE), (STABLE, FRAGILE), (ABSENT, FRAGILE)] {
+        if world.rng.random() {
+            write(&mut world, one, other);
+        }
+    }
+    world.compare(FRAGILE, STABLE);
+
+    // The member can reconnect to an owner that has not adopted the entry yet.
+    if world.rng.random() {
+        write(&mut world, ABSENT, FRAGILE);
+    }
+    world.absent = vec![ABSENT];
+    world.quarantined = vec![ABSENT];
+    if bug != Bug::EarlyWitness {
+        world.compare(FRAGILE, STABLE);
+    }
+    if world.rng.random() {
+        write(&mut world, FRAGILE, STABLE);
+    }
+    if bug == Bug::NoWitness {
+        world.discard(STABLE, storage_key());
+    }
+
+    world.discard_differences(ABSENT);
+    world.quarantined = vec![FRAGILE];
+    world.compare(ABSENT, STABLE);
+
+    let live = world.written.iter().filter(|(dot, _)| !world.superseded.contains(dot));
+    let mut expected: Vec<_> = live.filter_map(|(_, value)| value.clone()).collect();
+    expected.sort_unstable();
+    world.nodes[ABSENT].values(&storage_key()) == expected
+}
+
+#[test]
+fn one_witness_is_enough_for_a_return() {
+    for seed in 0..SEEDS {
+        assert!(returns_during_second_failure(seed, Bug::None), "seed {seed}");
+    }
+    for bug in [Bug::EarlyWitness, Bug::NoWitness] {
+        let found = (0..SEEDS).any(|seed| !returns_during_second_failure(seed, bug));
+        assert!(found, "{bug:?} was planted, but no history failed");
+    }
 }
 
 #[test]

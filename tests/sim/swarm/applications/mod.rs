@@ -8,6 +8,7 @@ mod bystanders;
 mod carts;
 mod collections;
 mod databases;
+mod deletes;
 mod large_values;
 mod ledger;
 mod locks;
@@ -20,6 +21,7 @@ pub(super) mod registers;
 mod renames;
 mod restores;
 mod streams;
+mod watches;
 
 use std::cell::{Cell, RefCell};
 use std::fmt::Debug;
@@ -70,7 +72,7 @@ pub(super) struct RoundResult {
 
 /// Returns the selected applications that only check their own results.
 pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client, journal: &Journal) -> Vec<Box<dyn Application>> {
-    let applications: [(Feature, Box<dyn Application>); 16] = [
+    let applications: [(Feature, Box<dyn Application>); 18] = [
         (Feature::Bystanders, Box::new(bystanders::Bystanders::new(plan, cluster, journal))),
         (Feature::Collections, Box::new(collections::Collections::new(plan, cluster, client))),
         (Feature::Carts, Box::new(carts::Carts::new(plan, cluster, client))),
@@ -87,6 +89,8 @@ pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client, journal: &
         (Feature::Databases, Box::new(databases::Databases::new(plan, cluster))),
         (Feature::Restores, Box::new(restores::Restores::new(plan, cluster, client))),
         (Feature::Streams, Box::new(streams::Streams::new(plan, cluster, client, journal))),
+        (Feature::Deletes, Box::new(deletes::Deletes::new(client))),
+        (Feature::Watches, Box::new(watches::Watches::new(client))),
     ];
     applications.into_iter().filter(|(feature, _)| plan.has(*feature)).map(|(_, application)| application).collect()
 }

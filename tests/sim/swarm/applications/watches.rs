@@ -1,0 +1,80 @@
+//! One client creates keys while another watches them. Every acknowledged key must be reported, whatever the clocks do.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use dynamomini::client::{Client, Resume, Watch, WatchOptions};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::swarm::applications::{Application, Round, Verdict, ensure};
+use crate::swarm::plan::{WATCHED, namespace};
+
+/// The time within which a healthy cluster must report a key. An idle poll lasts for half of it.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(75);
+/// The delay after an error of the watch.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+pub(super) struct Watches {
+    client: Client,
+    /// The position at which the previous round has ended.
+    resume: Option<Resume>,
+    attempts: usize,
+    acknowledged: BTreeSet<Bytes>,
+    reported: RefCell<BTreeSet<Bytes>>,
+}
+
+impl Watches {
+    pub(super) fn new(client: &Client) -> Self {
+        let client = client.in_namespace(namespace(WATCHED));
+        Self { client, resume: None, attempts: 0, acknowledged: BTreeSet::new(), reported: RefCell::default() }
+    }
+}
+
+/// Waits for the next change or error.
+async fn receive(watch: &mut Watch, reported: &RefCell<BTreeSet<Bytes>>) {
+    match watch.next().await {
+        Ok(Some(change)) => drop(reported.borrow_mut().insert(change.key)),
+        Ok(None) | Err(_) => sleep(RETRY_DELAY).await,
+    }
+}
+
+impl Application for Watches {
+    fn run<'a>(&'a mut self, round: &'a Round) -> Verdict<'a> {
+        Box::pin(async move {
+            let Self { client, resume, attempts, acknowledged, reported } = self;
+            let mut watch = client.watch("", WatchOptions::default().resume(resume.clone()));
+            while watch.begin().await.is_err() {
+                sleep(RETRY_DELAY).await;
+            }
+
+            let write = async {
+                let mut rng = round.rng("watched keys");
+                while round.next_burst(&mut rng).await {
+                    *attempts += 1;
+                    let key = Bytes::from(attempts.to_string());
+                    if client.set(key.clone(), "value").await.is_ok() {
+                        acknowledged.insert(key);
+                    }
+                }
+            };
+            let follow = async {
+                loop {
+                    receive(&mut watch, reported).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                () = write => {}
+                () = follow => {}
+            }
+
+            let deadline = Instant::now() + REPORT_TIMEOUT;
+            let missing = || acknowledged.difference(&reported.borrow()).cloned().collect::<Vec<_>>();
+            while !missing().is_empty() && timeout_at(deadline, receive(&mut watch, reported)).await.is_ok() {}
+            *resume = watch.resume();
+            ensure(missing().is_empty(), || format!("the watch has not reported the keys {:?}", missing()))
+        })
+    }
+}
