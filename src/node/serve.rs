@@ -346,6 +346,7 @@ impl Serve {
         self.check_sender_layout(traced)?;
         if let (Identity::Node(name), Some(_)) = (caller.identity, caller.peer) {
             self.0.peers.check_sender(name, caller.sent.unwrap_or(caller.arrived), &traced.request)?;
+            self.0.rebalancer.check_earlier_member(traced.request.properties().kind, traced.layout)?;
         }
         if !matches!(caller.identity, Identity::Node(_)) {
             self.0.exclusion.check(traced.request.properties().kind)?;

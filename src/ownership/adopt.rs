@@ -60,7 +60,8 @@ impl Rebalancer {
                     // records, which this node lacks, look garbage-collected.
                     self.replica.delete_frontiers(self.replica.epoch()).await.map_err(|error| storage_error(&error))?;
                 }
-                self.save_layout(&layout, &catalog, guard).await
+                let guard = self.save_layout(&layout, &catalog, guard).await?;
+                self.record_growth(&layout, guard).await
             };
             let guard = match saved.await {
                 Ok(guard) => guard,

@@ -35,7 +35,7 @@ pub fn start(rebalancer: &Arc<Rebalancer>, joining: Option<JoinRole>) {
     rebalancer.env.job("lead", lead::run(rebalancer.clone()));
     rebalancer.env.job("copy", copy::run(rebalancer.clone()));
     rebalancer.env.job("cleanup", cleanup::run(rebalancer.clone()));
-    rebalancer.env.job("cleanup", handover::run(rebalancer.clone()));
+    rebalancer.env.job("handover", handover::run(rebalancer.clone()));
     rebalancer.env.job("catalog", exchange::spread(rebalancer.clone()));
     rebalancer.env.job("discard", discard::run(rebalancer.clone()));
     rebalancer.env.job("absence", out_of_date::run(rebalancer.clone()));

@@ -7,9 +7,11 @@
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::env::track;
+use dynamomini_placement::layout::Layout;
 use dynamomini_placement::view::ClusterView;
 use dynamomini_repair::sync::all_trees_built;
 use dynamomini_wire::error::ServeError;
+use dynamomini_wire::properties::RequestKind;
 use serde::{Deserialize, Serialize};
 
 use crate::Rebalancer;
@@ -19,8 +21,10 @@ use crate::state_file::{WriteGuard, save};
 /// The contents of the file `founder`, which only a node that has founded a cluster alone has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Founded {
-    /// No other cluster is known.
-    Cluster,
+    /// The node has never had another member.
+    Alone,
+    /// Other nodes have joined this node's cluster.
+    Grown,
     /// The cluster had existed before, and this node has stored records without it.
     SecondCluster,
 }
@@ -38,9 +42,9 @@ pub(super) async fn record_founding(rebalancer: &Rebalancer) {
     let checkpoint = rebalancer.replica.own_checkpoint().await;
     track("read the store's checkpoint", "", &checkpoint);
     if matches!(checkpoint, Ok(None)) {
-        rebalancer.ownership.state().founded = Some(Founded::Cluster);
+        rebalancer.ownership.state().founded = Some(Founded::Alone);
         let guard = rebalancer.ownership.write_lock.clone().lock_owned().await;
-        let saved = save(&rebalancer.ownership.files.founder, &Founded::Cluster, guard, &rebalancer.env).await;
+        let saved = save(&rebalancer.ownership.files.founder, &Founded::Alone, guard, &rebalancer.env).await;
         track("record the founding of the cluster", "", &saved.map(drop));
     }
 }
@@ -56,7 +60,36 @@ impl Rebalancer {
         let state = self.ownership.state();
         let has_served = !self.replica.gate().is_startup_check_pending();
         let has_voted = state.vote.vote.has_accepted_after(view.version());
-        state.founded.is_some() && is_alone(self, view) && has_served && !has_voted
+        state.founded == Some(Founded::Alone) && is_alone(self, view) && has_served && !has_voted
+    }
+
+    /// Records that this node is no longer alone, if `layout` has other members.
+    pub(super) async fn record_growth(&self, layout: &Layout, guard: WriteGuard) -> Result<WriteGuard, ServeError> {
+        if self.ownership.state().founded != Some(Founded::Alone) || layout.members().len() == 1 {
+            return Ok(guard);
+        }
+        let guard = save(&self.ownership.files.founder, &Founded::Grown, guard, &self.env).await?;
+        self.ownership.state().founded = Some(Founded::Grown);
+        Ok(guard)
+    }
+
+    /// Rejects a request of a node that takes this node for a member of an earlier cluster. `sender_layout` is that
+    /// node's layout version, which background repair does not send.
+    pub fn check_earlier_member(&self, kind: RequestKind, sender_layout: Option<u64>) -> Result<(), ServeError> {
+        use RequestKind::{Apply, Dropped, SyncRecords, SyncRoots, SyncSums};
+        let view = self.view();
+        if view.members().len() > 1 || kind == RequestKind::Layout {
+            return Ok(());
+        }
+        let is_foreign = match sender_layout {
+            Some(version) => version > view.version(),
+            None => matches!(kind, Apply | Dropped | SyncRecords | SyncRoots | SyncSums),
+        };
+        if is_foreign && (self.has_founded_second_cluster() || self.is_from_earlier_cluster(&view)) {
+            self.ownership.notify_newer_layout();
+            return Err(ServeError::Unavailable("has lost its disk and has founded a cluster of its own".to_owned()));
+        }
+        Ok(())
     }
 
     /// Fails if this node has records of its own cluster. Merging them could replace newer data of the earlier cluster.

@@ -1,8 +1,8 @@
 //! Measures the packet loss of a connection, and decides when its packets are [sent twice](crate::duplication).
 //!
 //! Duplication starts at a loss on a path that is far, lossy, lightly loaded and not congested. It stops at the first
-//! sign of congestion, and otherwise after [`DUPLICATION_PERIOD`]. It then needs another loss to start again, because
-//! the duplicates themselves may have been causing the losses, for example at a policer.
+//! sign of congestion, after [`QUIET_PERIOD`] without a loss, and otherwise after [`DUPLICATION_PERIOD`]. It then needs
+//! another loss to start again, because the duplicates themselves may have been causing the losses at a policer.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -27,7 +27,9 @@ const PRIOR_PACKETS: f64 = 20.0;
 /// The lowest loss rate at which packets are duplicated.
 const DUPLICATION_LOSS_MIN: f64 = 0.003;
 /// The time for which packets are duplicated after a loss.
-const DUPLICATION_PERIOD: Duration = Duration::from_secs(10);
+const QUIET_PERIOD: Duration = Duration::from_secs(10);
+/// The longest time for which packets are duplicated without a break. A break delays the requests of a few round trips.
+const DUPLICATION_PERIOD: Duration = Duration::from_secs(60);
 /// The time without duplicates after a sign of congestion.
 const CONGESTION_PAUSE: Duration = Duration::from_secs(1);
 
@@ -154,10 +156,11 @@ impl LossMonitor {
 
         let is_light = sent_bytes as f64 <= ALLOWANCE as f64 * elapsed.div_duration_f64(UPDATE_INTERVAL);
         let has_room = || is_light && congestion::is_far(quic) && !congestion::is_congested(quic);
+        let is_quiet = state.last_loss.is_none_or(|noticed| now >= noticed + QUIET_PERIOD);
         state.duplication = match state.duplication {
             Duplication::On { .. } if !has_room() => Duplication::Off { ignore_losses_until: now + CONGESTION_PAUSE },
             // The losses of the duplicated packets are reported for about another round trip.
-            Duplication::On { until } if now >= until => {
+            Duplication::On { until } if now >= until || is_quiet => {
                 Duplication::Off { ignore_losses_until: now + 2 * stats.path.rtt }
             }
             Duplication::Off { ignore_losses_until } if new.lost > 0.0 && now >= ignore_losses_until => {

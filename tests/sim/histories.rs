@@ -339,6 +339,8 @@ fn founder_of_a_second_cluster_stops_serving() {
             history.cluster.restart_node(1).await;
             sleep(Duration::from_secs(1)).await;
         }
+        // Anti-entropy must not fetch the write either.
+        sleep(Duration::from_secs(400)).await;
         let found = retry(async || history.client.get("key0").await).await;
         assert_eq!(value(&found), history.model.get("key0"));
     });

@@ -202,8 +202,9 @@ impl Director {
         }
         self.bursts(round, 4, FAST).await;
 
-        // With sites, the two members may be the only owners of a tree.
-        let may_fail_again = self.cluster.has_out_of_date_member() && !self.plan.has(Feature::Sites);
+        // With sites, the two members may be the only owners of a tree. A partition may leave out another member.
+        let may_fail_again =
+            self.cluster.has_out_of_date_member() && !self.plan.has(Feature::Sites) && fault != Fault::Partition;
         if may_fail_again && self.plan.has(Feature::SecondFailure) {
             self.return_during_second_failure(round, node).await;
         } else if rng.random_bool(0.5) {
