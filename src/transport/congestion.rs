@@ -90,6 +90,7 @@ struct Delay {
     min_rtt: [Duration; 2],
     /// Maximum smoothed RTT in the current and the previous period.
     max_smoothed: [Duration; 2],
+    first_ack: Option<Instant>,
     period_start: Instant,
     /// The packets of this period that belonged to a bulk transfer, minus the other packets.
     bulk_surplus: i64,
@@ -105,6 +106,7 @@ impl Delay {
             min_smoothed: [Duration::MAX; 2],
             min_rtt: [Duration::MAX; 2],
             max_smoothed: [Duration::ZERO; 2],
+            first_ack: None,
             period_start: now,
             bulk_surplus: 0,
             is_far: false,
@@ -115,6 +117,11 @@ impl Delay {
 
     /// Records the acknowledgement of a packet that was sent at `sent`. `rtt` is the smoothed RTT.
     fn on_ack(&mut self, now: Instant, sent: Instant, rtt: Duration, is_bulk: bool) {
+        // quinn updates its estimate after this call, so the first acknowledgement comes with the initial guess. On a
+        // longer path, that minimum would make every later RTT look like a queue.
+        let is_first = *self.first_ack.get_or_insert(now) == now;
+        let rtt = if is_first { now.saturating_duration_since(sent) } else { rtt };
+
         let age = now.saturating_duration_since(self.period_start);
         if age > PERIOD {
             // If no acknowledgement arrived for a whole period, the earlier minimum is stale and is discarded.
@@ -296,6 +303,15 @@ mod tests {
             near.on_mtu_update(mtu);
             assert!(after_loss(&mut near, now) > u64::from(limits::ACK_EVERY + 1) * u64::from(mtu), "{mtu}");
         }
+    }
+
+    #[test]
+    fn initial_rtt_estimate_is_no_minimum() {
+        let sent = tokio::time::Instant::now().into_std();
+        let mut delay = Delay::new(sent);
+        delay.on_ack(sent + 300 * MS, sent, 100 * MS, false);
+        delay.on_ack(sent + 301 * MS, sent + MS, 300 * MS, false);
+        assert!(!delay.has_queue);
     }
 
     #[test]
