@@ -360,7 +360,7 @@ struct Recount<'a> {
 
 impl Recount<'_> {
     fn add(&mut self, key: &[u8], presence: Presence) {
-        let Some(position) = self.counts.counted_position(&self.settings, key) else { return };
+        let Some(position) = self.counts.counted_position(self.settings, key) else { return };
         let key = presence.counted(position, self.settings.conflict);
         if key.until > self.wall_ms {
             self.live.add(key);
@@ -383,7 +383,7 @@ impl Recount<'_> {
         // A change that is in flight will be applied to the tally, which must therefore have the state before it.
         for change in in_flight.iter().flatten() {
             if record::keyspace_of(&change.key) == Some(self.settings.keyspace.as_str())
-                && let Some(position) = self.counts.counted_position(&self.settings, &change.key)
+                && let Some(position) = self.counts.counted_position(self.settings, &change.key)
                 && partition.holds(position)
             {
                 let Some(before) = change.before else { return self.live };
@@ -592,7 +592,7 @@ mod tests {
 
                 let mut expected = KeyTotals::default();
                 for (key, until) in store.keys.iter().zip(ended).filter(|(_, until)| *until > wall_ms) {
-                    expected.add(CountedKey { until, hash: store.counts.counted_position(key).unwrap() });
+                    expected.add(CountedKey { until, hash: store.counts.counted_position(&store.settings, key).unwrap() });
                 }
                 prop_assert_eq!(store.look_up(wall_ms).unwrap_or(expected), expected);
             }
