@@ -29,7 +29,9 @@ use std::panic::catch_unwind;
 use std::sync::Mutex;
 use std::thread;
 
-use self::plan::Plan;
+use dynamomini::common::coverage::Branch;
+
+use self::plan::{Feature, Plan};
 use self::run::Report;
 use self::summary::Summary;
 use self::violation::{Symptom, Violation};
@@ -121,6 +123,24 @@ fn seeds_pass() {
     let failed: Vec<u64> = failures.iter().map(|(seed, _)| *seed).collect();
     assert!(failed.is_empty(), "these seeds failed: {failed:?}; replay one with SIM_SEED");
     summary.assert_thorough();
+}
+
+/// Few seeds have a long absence, so these get one in addition to their other features.
+#[test]
+fn absent_member_returns_during_a_second_failure() {
+    let mut returns = 0;
+    for seed in 1..=4 {
+        let mut plan = Plan::new(seed).only(|name| name != "Sites");
+        plan.features.extend([Feature::Absence, Feature::SecondFailure]);
+        let report = run(&plan);
+        assert_eq!(report.violations, [], "seed {seed}");
+        returns += report
+            .branches
+            .iter()
+            .filter(|(branch, count)| *branch == Branch::ReturnedWithoutOwner && *count > 0)
+            .count();
+    }
+    assert!(returns > 0, "no member has returned while another one was down");
 }
 
 #[test]
