@@ -13,9 +13,8 @@ use dynamomini_common::env::{pause, wait_idle};
 use dynamomini_handles::NodeHandles;
 use dynamomini_placement::layout::Layout;
 use dynamomini_placement::view::ClusterView;
-use dynamomini_repair::gc;
 use dynamomini_repair::limits::HANDOVER_LEASE;
-use dynamomini_repair::recovery::{LeaseReply, request_handover_lease};
+use dynamomini_repair::recovery::{LeaseReply, postpone_collection, request_handover_lease};
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::sync::TreeId;
 use tokio::time::{Instant, sleep_until};
@@ -129,7 +128,7 @@ impl Rebalancer {
     pub(super) fn await_leaving_members(&self, previous: &Layout, layout: &Layout) {
         let members = layout.members();
         if previous.members().keys().any(|name| !members.contains_key(name)) {
-            gc::postpone_for_handover(&self.repairer);
+            postpone_collection(&self.repairer);
         }
     }
 

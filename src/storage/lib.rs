@@ -30,6 +30,7 @@ pub mod limits;
 pub mod lock;
 mod memory;
 mod memory_limit;
+mod memory_state;
 mod position_file;
 mod prefetch;
 mod records;

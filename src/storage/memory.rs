@@ -8,9 +8,10 @@ use dynamomini_common::env::Env;
 use dynamomini_model::types::{Bucket, Epoch, Partitions};
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::memory_state::{Access, State};
 use crate::records::Records;
 #[cfg(any(test, feature = "simulation"))]
-use crate::simulated::ServerLink;
+use crate::simulated::{Disk, ServerLink};
 use crate::{
     Health, Mutation, ScanPage, ScanRange, StorageKey, StoreError, StoreIdentity, StoreSize, StoredValue, WriteOptions,
     epoch,
@@ -34,18 +35,13 @@ pub struct MemorySnapshot {
     records: Records,
 }
 
-#[derive(Debug)]
-pub(crate) struct State {
-    pub(crate) epoch: Epoch,
-    pub(crate) closed: bool,
-    pub(crate) records: Records,
-}
-
-/// The effect of a call, which decides whether a fault of a simulated server applies to it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Access {
-    Read,
-    Write,
+#[cfg(any(test, feature = "simulation"))]
+impl Disk {
+    /// Opens the store in the host's simulated server, and kills any process that had it open.
+    pub fn open_server(&self, identity: &StoreIdentity, env: &Env) -> Memory {
+        let server = self.connect_to_server(identity, env);
+        Memory { server: Some(server.clone()), ..Memory::with_state(server.state.clone(), identity, env) }
+    }
 }
 
 impl Memory {
@@ -63,12 +59,6 @@ impl Memory {
             #[cfg(any(test, feature = "simulation"))]
             server: None,
         }
-    }
-
-    /// Creates a store whose state is kept by a simulated server.
-    #[cfg(any(test, feature = "simulation"))]
-    pub(crate) fn on_server(server: Arc<ServerLink>, identity: &StoreIdentity, env: &Env) -> Self {
-        Self { server: Some(server.clone()), ..Self::with_state(server.state.clone(), identity, env) }
     }
 
     /// Takes a snapshot that can be restored later.

@@ -106,7 +106,7 @@ fn check_ready(repairer: &Repairer, view: &ClusterView, digest: u64) -> Result<(
     if !repairer.replica.is_caught_up() {
         return Err("the node has not caught up");
     }
-    if repairer.gc.lock().postponed_until.is_some_and(|until| Instant::now() < until) {
+    if recovery::is_collection_postponed(repairer) {
         return Err("a removed member may be handing over its records");
     }
     // The store does not have to guarantee that flushed data is durable (Redis gives no such guarantee). If a store

@@ -36,8 +36,6 @@ pub use member::serve;
 pub use status::{Blocker, status};
 use tokio::time::Instant;
 
-use crate::Repairer;
-
 /// The name of the job that runs the rounds.
 pub(super) const JOB: &str = "reap";
 
@@ -55,13 +53,6 @@ pub(super) struct GcState {
     overdue_since: Option<Instant>,
     /// The store's remaining memory since collection has been blocked.
     memory: Option<status::MemoryTrend>,
-    /// The time until which a former member may be handing over its records.
-    postponed_until: Option<Instant>,
-}
-
-/// Keeps this node out of all rounds until a lease that begins now has ended, and the last requests under it have arrived.
-pub fn postpone_for_handover(repairer: &Repairer) {
-    repairer.gc.lock().postponed_until = Some(Instant::now() + 2 * crate::limits::HANDOVER_LEASE);
 }
 
 /// Returns the time for which a round waits for delayed messages. With any valid configuration, this is `GC_GRACE`.

@@ -28,7 +28,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::recovery::pairs::{co_owners, owned_trees};
 use crate::recovery::{Founding, MACHINE_CRASHED, RETRY_INTERVAL, awaited, last_seen_writes};
-use crate::{Repairer, gc, limits};
+use crate::{Repairer, limits};
 
 /// The longest time for which requests wait while the other members report what they have seen in this node's store
 /// (the startup query).
@@ -541,7 +541,7 @@ pub fn serve_checkpoint<'a>(
             let is_member = repairer.view().members().contains_key(&peer);
             if !is_member && known.is_some() && !is_marked && reported.is_none() {
                 // The response may grant a lease. The lock orders this before or after the marks of a round.
-                gc::postpone_for_handover(repairer);
+                postpone_collection(repairer);
             }
 
             // A mark must last until the node has been readmitted.
@@ -556,6 +556,16 @@ pub fn serve_checkpoint<'a>(
         };
         response.await.map_err(|error: StoreError| storage_error(&error))
     })
+}
+
+/// Keeps this node out of garbage collection until a former member's lease that begins now has ended, and the last
+/// requests under it have arrived.
+pub fn postpone_collection(repairer: &Repairer) {
+    *repairer.recovery.collection_postponed_until.lock() = Some(Instant::now() + 2 * limits::HANDOVER_LEASE);
+}
+
+pub(crate) fn is_collection_postponed(repairer: &Repairer) -> bool {
+    repairer.recovery.collection_postponed_until.lock().is_some_and(|until| Instant::now() < until)
 }
 
 /// Marks the absent member in a store that has caught up. The owners have received that member's writes before it was left

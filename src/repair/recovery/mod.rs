@@ -35,14 +35,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub use awaited::{is_given_up, not_ready_reason, store_served_trees};
-pub use checkpoints::{looks_intact, mark_absent, send_final_checkpoint, serve_checkpoint};
-pub(crate) use checkpoints::{store_checkpoints, write_checkpoint};
+pub(crate) use checkpoints::{is_collection_postponed, store_checkpoints, write_checkpoint};
+pub use checkpoints::{looks_intact, mark_absent, postpone_collection, send_final_checkpoint, serve_checkpoint};
 use dynamomini_common::log_limiter::LogLimiter;
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::types::NodeId;
 pub use handover_lease::{LeaseReply, request_handover_lease};
 use parking_lot::Mutex;
 pub use tasks::tasks;
+use tokio::time::Instant;
 pub use witnesses::{become_witness, find_witnesses, is_witness};
 
 /// The delay between retries during recovery.
@@ -95,6 +96,8 @@ pub(crate) struct Recovery {
     /// The witnesses for this node, from its return until it has caught up.
     witnesses: Mutex<Option<witnesses::Witnesses>>,
     founding: Founding,
+    /// The time until which a former member may be handing over its records.
+    collection_postponed_until: Mutex<Option<Instant>>,
     /// The owners that a precaution does without, because they have lost their catalog and exchange no records.
     rejecting: Mutex<Vec<NodeId>>,
     /// The owners that have long kept this node from comparing its records, while it is out of date itself.
@@ -116,6 +119,7 @@ impl Recovery {
             dispensable: Mutex::default(),
             witnesses: Mutex::default(),
             founding,
+            collection_postponed_until: Mutex::default(),
             rejecting: Mutex::default(),
             comparison_needs: Mutex::default(),
             settling_needs: Mutex::default(),

@@ -7,8 +7,8 @@ use dynamomini_model::types::Bucket;
 use redis::Value;
 use redis::aio::MultiplexedConnection;
 
+use crate::redis::call::run;
 use crate::redis::failure::Failure;
-use crate::redis::link::run;
 use crate::redis::scripts::{self, Guard, Reply, Scripts};
 
 /// The reason for a new epoch after a failed audit.

@@ -17,12 +17,10 @@ use std::time::Duration;
 use dynamomini_common::env::Env;
 use dynamomini_common::meter::quantity::bytes;
 use dynamomini_model::capacity::{Resource, ResourceUsage};
-use redis::aio::MultiplexedConnection;
 use tokio::time::Instant;
 
 use crate::health::Fault;
 use crate::redis::failure::Failure;
-use crate::redis::link::{Dialer, Link};
 use crate::redis::server::{AppendOnlyFile, ServerInfo};
 use crate::{Mutation, StoreError};
 
@@ -56,13 +54,13 @@ pub(super) fn appended_bytes(batch: &[Mutation]) -> u64 {
 pub(super) struct DiskSpace {
     free: u64,
     total: u64,
-    file: AppendOnlyFile,
+    pub(super) file: AppendOnlyFile,
     /// The output of the running rewrite so far.
     rewritten: u64,
 }
 
 impl DiskSpace {
-    fn read(dir: &Path, file: AppendOnlyFile) -> std::io::Result<Self> {
+    pub(super) fn read(dir: &Path, file: AppendOnlyFile) -> std::io::Result<Self> {
         // Read the progress first. The output only grows, so this order overestimates the space that is still needed.
         let rewritten = if file.is_rewriting { rewrite_output_bytes(dir).unwrap_or(0) } else { 0 };
         let stats = rustix::fs::statvfs(dir)?;
@@ -91,7 +89,7 @@ impl DiskSpace {
     }
 
     /// Checks whether a rewrite fits, and may free more space than writes have left.
-    fn should_rewrite(&self) -> bool {
+    pub(super) fn should_rewrite(&self) -> bool {
         let garbage = self.file.size.saturating_sub(self.file.base_size.min(self.file.used_memory));
         !self.file.is_rewriting
             && garbage >= self.room_for(Purpose::Values).max(self.reserve() / 4)
@@ -140,8 +138,8 @@ fn rewrite_output_bytes(dir: &Path) -> Option<u64> {
 }
 
 /// Returns the directory and the disk of a server that runs on this host and has an append-only file.
-pub(super) async fn locate(dialer: &Dialer, server: &ServerInfo, env: &Env) -> Option<(PathBuf, DiskSpace)> {
-    let file = server.append_only_file().filter(|_| dialer.is_local)?;
+pub(super) async fn locate(is_local: bool, server: &ServerInfo, env: &Env) -> Option<(PathBuf, DiskSpace)> {
+    let file = server.append_only_file().filter(|_| is_local)?;
     let (dir, name) = server.append_only_path()?;
     let path = dir.join(name);
     let dir = dir.to_owned();
@@ -161,7 +159,7 @@ pub(super) async fn locate(dialer: &Dialer, server: &ServerInfo, env: &Env) -> O
 #[derive(Debug, Default)]
 pub(super) struct DiskBudget {
     /// The server's directory, if the server is local and has an append-only file.
-    dir: Option<PathBuf>,
+    pub(super) dir: Option<PathBuf>,
     measurement: Option<(DiskSpace, Instant)>,
     /// The bytes that have been admitted since the measurement.
     spent: u64,
@@ -171,7 +169,7 @@ pub(super) struct DiskBudget {
 
 impl DiskBudget {
     /// Charges a write to a recent measurement. Returns `None` if only a new measurement can decide.
-    fn charge(&mut self, bytes: u64, purpose: Purpose) -> Option<Result<(), DiskSpace>> {
+    pub(super) fn charge(&mut self, bytes: u64, purpose: Purpose) -> Option<Result<(), DiskSpace>> {
         if self.dir.is_none() {
             return Some(Ok(()));
         }
@@ -191,70 +189,12 @@ impl DiskBudget {
         Some(Err(space))
     }
 
-    fn record(&mut self, space: DiskSpace) {
+    pub(super) fn record(&mut self, space: DiskSpace) {
         let room = space.room_for(Purpose::Values);
         self.is_full = room == 0 || self.is_full && room < space.reserve() / 4;
         self.measurement = Some((space, Instant::now()));
         self.spent = 0;
     }
-}
-
-impl Link {
-    /// Starts or stops watching the disk, according to the server's configuration. Returns a measurement if the disk is
-    /// watched.
-    pub(super) async fn watch_disk(&self, server: &ServerInfo) -> Option<DiskSpace> {
-        let (dir, space) = locate(&self.dialer, server, &self.env).await.unzip();
-        self.disk.lock().dir = dir;
-        space
-    }
-
-    /// Checks that the disk has room for a write.
-    ///
-    /// # Errors
-    /// Fails with [`StoreError::Full`] if the write does not fit, or with the error of the measurement.
-    pub(super) async fn admit(&self, bytes: u64, purpose: Purpose) -> Result<(), StoreError> {
-        loop {
-            let decision = self.disk.lock().charge(bytes, purpose);
-            match decision {
-                Some(Ok(())) => return Ok(()),
-                Some(Err(space)) => {
-                    let failure = space.failure();
-                    self.monitor.report(failure.fault);
-                    return Err(failure.error);
-                }
-                None => drop(Box::pin(self.measure_disk()).await?),
-            }
-        }
-    }
-
-    /// Measures the disk if it is watched, and requests a rewrite if space is short.
-    pub(super) async fn measure_disk(&self) -> Result<Option<DiskSpace>, StoreError> {
-        let Some(dir) = self.disk.lock().dir.clone() else { return Ok(None) };
-        let mut session = self.session().await?;
-        let server = ServerInfo::query_sections(&mut session.connection, &["memory", "persistence"]).await;
-        let server = server.map_err(|error| self.handle_failure(&session, Failure::of(&error)))?;
-
-        let space = self.env.blocking(move || DiskSpace::read(&dir, server.append_only_file()?).ok()).await.flatten();
-        let Some(mut space) = space else {
-            // The next check of the server's configuration looks for the disk again.
-            self.disk.lock().dir = None;
-            return Ok(None);
-        };
-        if space.should_rewrite() {
-            space.file.is_rewriting = request_rewrite(&mut session.connection).await;
-        }
-        self.disk.lock().record(space);
-        Ok(Some(space))
-    }
-}
-
-/// Asks the server to rewrite its append-only file, and returns whether it has agreed.
-async fn request_rewrite(connection: &mut MultiplexedConnection) -> bool {
-    let response: Result<(), _> = redis::cmd("BGREWRITEAOF").query_async(connection).await;
-    if let Err(error) = &response {
-        tracing::debug!(%error, "failed to start a rewrite of the append-only file of Redis; will retry");
-    }
-    response.is_ok()
 }
 
 #[cfg(test)]

@@ -28,8 +28,9 @@ use crate::epoch::{SavedPosition, StoragePosition};
 use crate::health::{Fault, HealthMonitor};
 use crate::position_file::PositionFile;
 use crate::redis::audit::{RECORDS_MISSING, audit};
+use crate::redis::call::run;
 use crate::redis::disk::{DiskBudget, DiskSpace};
-use crate::redis::failure::{Failure, connection_remedy, is_no_script};
+use crate::redis::failure::{Failure, connection_remedy};
 use crate::redis::scripts;
 use crate::redis::scripts::{Guard, Meta, Reply, Scripts};
 use crate::redis::sentinel::{Comparison, Sentinel};
@@ -213,21 +214,6 @@ impl ServerSession {
     /// Runs a script, and loads the scripts first if the server does not have them.
     pub(super) async fn run(&mut self, scripts: &Scripts, cmd: &redis::Cmd) -> Result<redis::Value, Failure> {
         run(&mut self.connection, scripts, cmd).await
-    }
-}
-
-pub(super) async fn run(
-    connection: &mut MultiplexedConnection,
-    scripts: &Scripts,
-    cmd: &redis::Cmd,
-) -> Result<redis::Value, Failure> {
-    match cmd.query_async(connection).await {
-        Err(error) if is_no_script(&error) => {
-            let loaded: Result<(), _> = scripts.load().query_async(connection).await;
-            loaded.map_err(|error| Failure::of(&error))?;
-            cmd.query_async(connection).await.map_err(|error| Failure::of(&error))
-        }
-        response => response.map_err(|error| Failure::of(&error)),
     }
 }
 

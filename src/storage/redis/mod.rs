@@ -19,7 +19,9 @@
 //! The background task that the `redis` crate spawns for each connection is not managed by the engine's `Env`. That
 //! task ends when its connection is dropped.
 
+mod admission;
 mod audit;
+mod call;
 mod disk;
 mod failure;
 mod headers;

@@ -66,7 +66,9 @@ pub(super) async fn open(
 
     let (sentinel, renewed) = next_sentinel(found.as_ref(), &meta, &state, &server, identity, env);
     warnings.extend(renewed);
-    if let Some((_, space)) = disk::locate(&dialer, &server, env).await.filter(|(_, space)| space.is_exhausted()) {
+    if let Some((_, space)) =
+        disk::locate(dialer.is_local, &server, env).await.filter(|(_, space)| space.is_exhausted())
+    {
         let reason = space.failure().error.to_string();
         return Err(OpenError::Unreachable { what: name, reason, remedy: "free some space on that disk".to_owned() });
     }

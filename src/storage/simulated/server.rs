@@ -15,10 +15,10 @@ use parking_lot::Mutex;
 use rand::RngExt;
 
 use crate::health::HealthMonitor;
-use crate::memory::{Access, State};
+use crate::memory_state::{Access, State};
 use crate::records::Records;
 use crate::simulated::{Disk, DiskSnapshot};
-use crate::{Health, Memory, Mutation, StoreError, StoreIdentity, epoch, limits, stores_values};
+use crate::{Health, Mutation, StoreError, StoreIdentity, epoch, limits, stores_values};
 
 const FULL: &str = "the simulated server is full";
 
@@ -39,8 +39,8 @@ impl Server {
 }
 
 impl Disk {
-    /// Opens the store in the host's server, and kills any process that had it open.
-    pub fn open_server(&self, identity: &StoreIdentity, env: &Env) -> Memory {
+    /// Connects a new process to the host's server, and disconnects the previous one.
+    pub(crate) fn connect_to_server(&self, identity: &StoreIdentity, env: &Env) -> Arc<ServerLink> {
         let disk = &mut *self.lock();
         disk.process += 1;
         disk.owner = Some(identity.clone());
@@ -62,7 +62,7 @@ impl Disk {
             env: env.clone(),
         });
         env.spawn("store.keeper", monitor(Arc::downgrade(&link), env.clone()));
-        Memory::on_server(link, identity, env)
+        link
     }
 
     /// Removes all records from the server.
