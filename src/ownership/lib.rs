@@ -232,7 +232,8 @@ impl Rebalancer {
         let may_have_lost_files = has_no_files || self.ownership.state().abstains_until.is_some();
         let gate = self.replica.gate();
         let is_checking = gate.is_startup_check_pending() && !gate.is_blocked_by_full_disk();
-        may_have_lost_files && (is_checking || gate.catching_up().is_some())
+        let has_caught_up_before = self.ownership.state().has_been_serving;
+        may_have_lost_files && !has_caught_up_before && (is_checking || gate.catching_up().is_some())
     }
 
     async fn prepare(&self, version: u64, ballot: Ballot) -> Result<LayoutReply, ServeError> {
@@ -330,6 +331,8 @@ struct OwnershipState {
     /// `None` unless this node has founded a cluster alone.
     founded: Option<Founded>,
     abstains_until: Option<Instant>,
+    /// Whether this process has been seen with a complete store. A later catch-up does not concern its layout or catalog.
+    has_been_serving: bool,
     obstacles: Vec<Obstacle>,
     /// The time at which this node learned of the current change, in Unix milliseconds. It is 0 if the node learned of
     /// the change before this process started.

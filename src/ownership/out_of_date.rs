@@ -19,6 +19,7 @@ use dynamomini_placement::view::ClusterView;
 use dynamomini_repair::gc;
 use dynamomini_repair::recovery::out_of_date::{discard_records, stop_serving};
 use dynamomini_repair::recovery::{become_witness, find_witnesses, is_given_up, is_witness, mark_absent};
+use dynamomini_replica::read_gate::RecoveryPhase;
 use dynamomini_wire::layout::LayoutRequest;
 use futures_util::future::try_join_all;
 use tokio::time::Instant;
@@ -44,6 +45,9 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
     let rebalancer = &rebalancer;
     let mut progress = ReturnSteps::default();
     loop {
+        if rebalancer.replica.gate().phase() == RecoveryPhase::Serving {
+            rebalancer.ownership.state().has_been_serving = true;
+        }
         let view = rebalancer.view();
         if let Some(entry) = view.catalog().out_of_date.filter(|entry| entry.member == rebalancer.id) {
             let stepped = step_of_return(rebalancer, entry, &mut progress).await;
