@@ -25,6 +25,9 @@ const RESUME_GAIN: f64 = 0.92;
 const LOSS_TOLERANCE: f64 = 0.01;
 /// The number of standard deviations by which a sample must exceed the expected loss to count as an overflow.
 const SIGNIFICANCE: f64 = 3.0;
+/// The number of separate losses from which a path without a queue may have overflowed. A burst of random losses is
+/// revealed by one or two acknowledgements, however long it is.
+const LOSS_EVENTS_MIN: u32 = 3;
 /// A higher loss is tested with a drain even if the window is not full. At a policer, the retransmissions of a sender of
 /// small requests cause ever more losses while the window keeps ahead of them.
 const UNTESTED_LOSS_MAX: f64 = 0.45;
@@ -81,6 +84,8 @@ struct Sample {
     acked_packets: u32,
     acked_bytes: u64,
     lost_bytes: u64,
+    /// The number of acknowledgements or timeouts that have revealed losses.
+    loss_events: u32,
     /// The duration in round trips.
     rounds: f64,
     /// The values of `acked_bytes` and `rounds` at the first loss. Until then, a policer may have let a burst pass.
@@ -108,6 +113,7 @@ impl Sample {
             self.at_first_loss = (self.acked_bytes, self.rounds);
         }
         self.lost_bytes += bytes;
+        self.loss_events += 1;
     }
 
     fn has_queue(&self) -> bool {
@@ -132,6 +138,9 @@ impl Sample {
 
     /// Checks whether more was lost than `random_loss` can explain.
     fn is_overflow(&self, random_loss: f64, mtu: u16) -> bool {
+        if !self.has_queue() && self.loss_events < LOSS_EVENTS_MIN {
+            return false;
+        }
         let packets = (self.acked_bytes + self.lost_bytes) as f64 / f64::from(mtu);
         let lost = self.lost_bytes as f64 / f64::from(mtu);
         let tolerance = if self.has_queue() { 0.0 } else { LOSS_TOLERANCE };

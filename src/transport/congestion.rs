@@ -139,7 +139,8 @@ impl Delay {
         }
 
         self.bulk_surplus += if is_bulk { 1 } else { -1 };
-        self.min_smoothed[0] = self.min_smoothed[0].min(rtt);
+        // After a change of the path, the smoothed RTT of a quiet connection stays too low for a long time.
+        self.min_smoothed[0] = self.min_smoothed[0].min(rtt.max(now.saturating_duration_since(sent)));
         self.min_rtt[0] = self.min_rtt[0].min(rtt).min(now.saturating_duration_since(sent));
         let min_smoothed = self.min_smoothed[0].min(self.min_smoothed[1]);
         self.is_far = rtt >= FAR_RTT;
@@ -334,6 +335,17 @@ mod tests {
         let (mut marked, now) = path(50 * MS);
         marked.on_congestion_event(now, now, false, 0);
         assert!(marked.cubic.window() < limits::INITIAL_WINDOW);
+    }
+
+    #[test]
+    fn one_burst_of_losses_does_not_cap_the_window() {
+        let (mut path, now) = path(50 * MS);
+        path.measure(now + MS, now, PACKET, false, 50 * MS);
+        path.on_congestion_event(now + MS, now, false, 30 * PACKET);
+        for step in 2..300 {
+            path.measure(now + MS * step, now, PACKET, false, 50 * MS);
+            assert_eq!(path.capacity.ceiling(), u64::MAX);
+        }
     }
 
     #[test]
