@@ -167,7 +167,7 @@ async fn full_disk_causes_no_errors_and_recovers() {
         let faults = async {
             sleep(Duration::from_secs(1)).await;
             if engine == "redis" {
-                // Redis would exit at a write that is under way when the last byte goes.
+                // Redis would exit at a write that is in progress when the last byte goes.
                 std::fs::write(&filler, vec![0x5a; 150 << 20]).unwrap();
                 wait_for_finding(&cluster, "the disk of Redis is full").await;
             } else {
