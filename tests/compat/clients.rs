@@ -10,6 +10,7 @@ use dynamomini::version::RequestId;
 use dynamomini::wire::blob::{self, Blob};
 use dynamomini::wire::catalog::CatalogRequest;
 use dynamomini::wire::error::ServeError;
+use dynamomini::wire::fields;
 use dynamomini::wire::layout::LayoutRequest;
 use dynamomini::wire::properties::Callers;
 use dynamomini::wire::rpc::{
@@ -68,7 +69,10 @@ impl<'a> ReleasedClient<'a> {
 
     /// Sends an encoded request, and asserts that the release could decode the reply.
     async fn send_encoded(&mut self, request: &[u8]) -> Reply {
-        let reply = blob::decode(&self.lane.request(request).await).unwrap();
+        let frame = self.lane.request(request).await;
+        // A release that has optional fields ignores those that it does not know. Earlier releases reject all of them.
+        let has_optional_fields = self.release.protocol >= u16::from(fields::PROTOCOL);
+        let reply = if has_optional_fields { Reply::decode(&frame) } else { blob::decode(&frame) }.unwrap();
         let unknown = &variants(&reply) - &self.known_variants;
         assert!(unknown.is_empty(), "{} cannot decode {unknown:?} in {reply:?}", self.release.name);
         reply
