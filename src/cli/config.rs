@@ -6,7 +6,7 @@ use dynamomini_config::settings::{CLIENT, NODE};
 use dynamomini_config::{ClientFlags, ConfigError, HostChecks, NodeFlags, load_client, load_node, show};
 use serde_json::json;
 
-use crate::Context;
+use crate::{Context, Usage};
 
 /// Arguments of `config`.
 #[derive(Debug, clap::Args)]
@@ -17,7 +17,8 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Validate a node's configuration without starting the node. Its files, certificates and ports are checked too.
+    /// Validate a node's configuration without starting the node. Its files, certificates, ports and data directory are
+    /// checked too. Run this as the node's user.
     #[command(after_help = "Example:\n  dynamomini config check --config node.toml")]
     Check {
         /// Do not check that the ports are free. Use this when the node is running.
@@ -62,6 +63,11 @@ impl Args {
                 let checked = load_node(&flags.inputs(), checks, now_ms);
                 let warnings = warnings(&checked.merged);
                 let config = checked.into_result()?;
+                let errors: Vec<String> =
+                    dynamomini_daemon::check(&config).iter().map(|error| format!("{error:#}")).collect();
+                if !errors.is_empty() {
+                    return Err(Usage(format!("the node would not start:\n  {}", errors.join("\n  "))).into());
+                }
                 print_ok(context, &format!("node {} of cluster {}", config.name, config.cluster), &warnings)
             }
             Command::CheckClient { flags } => {

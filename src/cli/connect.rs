@@ -1,16 +1,19 @@
 //! Code shared by the client subcommands: loading the configuration, connecting, and key encodings.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
+use std::time::Duration;
 
 use anyhow::anyhow;
 use bytes::Bytes;
 use dynamomini_backup::jsonl::from_base64;
 use dynamomini_client::{Client, ClientError, Hedging};
+use dynamomini_common::meter::quantity::span;
 use dynamomini_config::merge::Inputs;
 use dynamomini_config::settings::CLIENT;
 use dynamomini_config::{ClientConfig, ClientFlags, ConfigError, HostChecks, load_client};
 use dynamomini_daemon::runtime::Runtime;
+use dynamomini_doctor::renewal_deadline;
 use dynamomini_model::types::{Invalid, Namespace, NodeName};
 use dynamomini_transport::TlsMaterial;
 
@@ -98,7 +101,23 @@ impl Connect {
         let checked = load_client(&inputs, HostChecks::All, context.env.wall_ms());
         checked.merged.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         let config = checked.into_result()?;
-        Ok(Connector { tls: TlsMaterial::load(&config.tls)?, config, file: inputs.file, node: self.node })
+        let tls = TlsMaterial::load(&config.tls)?;
+        warn_if_expiring(&tls, &config.tls.cert, context.env.wall_ms());
+        Ok(Connector { tls, config, file: inputs.file, node: self.node })
+    }
+}
+
+/// Warns if the renewal of the certificate is overdue. Backups and all other commands stop working when it expires.
+fn warn_if_expiring(tls: &TlsMaterial, path: &Path, now_ms: u64) {
+    let certificate = tls.certificate();
+    let deadline_s = renewal_deadline(certificate.not_before_ms / 1_000, certificate.not_after_ms / 1_000);
+    if i64::try_from(now_ms / 1_000).unwrap_or(i64::MAX) > deadline_s {
+        let remaining_ms = u64::try_from(certificate.not_after_ms).unwrap_or(0).saturating_sub(now_ms);
+        tracing::warn!(
+            "the certificate {} expires in {}; renew it with `dynamomini certs renew`",
+            path.display(),
+            span(Duration::from_millis(remaining_ms))
+        );
     }
 }
 

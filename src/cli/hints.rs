@@ -53,8 +53,10 @@ impl Args {
             let started = Instant::now();
             let show_progress = std::io::stderr().is_terminal();
             loop {
+                // Each node measures the age of its hints after this moment, however long its response takes.
+                let age = started.elapsed();
                 let (_, reports) = collect::statuses(client, config.timeout).await;
-                let pending = count_pending(&reports, started.elapsed());
+                let pending = count_pending(&reports, age);
                 let timed_out = within.is_some_and(|within| started.elapsed() >= within);
                 if !wait || pending == Some(0) || timed_out {
                     if wait && show_progress {

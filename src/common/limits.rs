@@ -111,7 +111,7 @@ pub const STORE_BATCH_MAX: usize = 256;
 pub const STORE_KEY_MAX: usize = KEY_MAX + KEYSPACE_MAX + 16;
 /// Maximum number of reads or mutations in one storage call.
 pub const STORE_CALL_MAX: usize = 4 * STORE_BATCH_MAX;
-/// Time after which a store that has calls in flight, but completes none, is reported as down.
+/// Time after which a store with an unfinished call is reported as down.
 pub const STORE_STALLED: Duration = Duration::from_secs(10);
 /// Number of spaced attempts in a row that must fail before the embedded engine treats unreadable data as corrupt. They
 /// span at least three minutes.

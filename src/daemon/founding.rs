@@ -30,10 +30,20 @@ pub(super) fn claim(config: &NodeConfig) -> anyhow::Result<Claim> {
     }
 }
 
+/// Checks that [`claim`] could read the token.
+pub(super) fn check(config: &NodeConfig) -> anyhow::Result<()> {
+    if let Some(source) = &config.founding_token {
+        read(source)?;
+        read(&config.data_dir.join(TOKEN))?;
+    }
+    Ok(())
+}
+
+fn read(path: &Path) -> anyhow::Result<Option<Vec<u8>>> {
+    read_file(path, TOKEN_BYTES_MAX).with_context(|| format!("failed to read the token {}", path.display()))
+}
+
 fn claim_from(source: &Path, claimed: &Path) -> anyhow::Result<Claim> {
-    let read = |path: &Path| {
-        read_file(path, TOKEN_BYTES_MAX).with_context(|| format!("failed to read the token {}", path.display()))
-    };
     if source != claimed
         && let Some(token) = read(source)?
     {

@@ -2,6 +2,7 @@
 //!
 //! Start with `serve`, which builds the node's parts from its configuration and shuts them down again.
 
+mod check;
 mod crl;
 mod founding;
 pub mod journal;
@@ -33,7 +34,7 @@ use dynamomini_node::admin::Admin;
 use dynamomini_node::{AdmissionLimits, Founding, Node, Parts, ProcessHost};
 use dynamomini_placement::view::ClusterView;
 use dynamomini_storage::lock::Lock;
-use dynamomini_storage::{Engine, MemoryProbe, StoreIdentity};
+use dynamomini_storage::{Engine, MemoryProbe};
 use dynamomini_transport::link::LinkSettings;
 use dynamomini_transport::{BindConfig, Endpoint, Socket, TlsMaterial, TransportSettings, tls};
 use dynamomini_wire::rpc::ClusterInfo;
@@ -44,6 +45,7 @@ use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
+pub use crate::check::check;
 use crate::crl::CrlFile;
 use crate::logging::ThisProcess;
 use crate::renewal::Reloader;
@@ -335,8 +337,7 @@ async fn open_storage(
     cluster: &ClusterInfo,
     startup: &mut Startup,
 ) -> anyhow::Result<Engine> {
-    let identity =
-        StoreIdentity { cluster: config.cluster.clone(), node: config.name.clone(), buckets: cluster.partitions };
+    let identity = parts::store_identity(cluster);
     // Recovery treats unreadable blocks as lost, so first give the disk as long to recover as any other read gets.
     let mut first_read_error: Option<Instant> = None;
     let opening = async || {

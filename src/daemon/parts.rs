@@ -16,7 +16,7 @@ use dynamomini_model::types::Namespace;
 use dynamomini_node::{Founding, OwnershipParts, Timeouts};
 use dynamomini_ownership::JoinRole;
 use dynamomini_placement::layout::Layout;
-use dynamomini_storage::{RedisSecrets, RedisTls, RedisTlsIdentity, StoreConfig};
+use dynamomini_storage::{RedisSecrets, RedisTls, RedisTlsIdentity, StoreConfig, StoreIdentity};
 use dynamomini_transport::{Datagrams, Endpoint, TlsMaterial, Udp, tls};
 use dynamomini_wire::rpc::{ClusterInfo, MemberInfo};
 
@@ -116,6 +116,10 @@ pub(super) fn configured_cluster(config: &NodeConfig) -> ClusterInfo {
         layout: Layout::default(),
     }
     .with_initial_layout()
+}
+
+pub(super) fn store_identity(cluster: &ClusterInfo) -> StoreIdentity {
+    StoreIdentity { cluster: cluster.cluster.clone(), node: cluster.node.clone(), buckets: cluster.partitions }
 }
 
 pub(super) fn store_config(config: &NodeConfig) -> anyhow::Result<StoreConfig> {

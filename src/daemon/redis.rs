@@ -24,7 +24,7 @@ pub(super) async fn bind(config: &NodeConfig) -> anyhow::Result<Option<(RespList
         slowlog_threshold: config.log.slow,
         databases: listener_config.databases.clone(),
         prefixes: listener_config.prefixes.clone(),
-        users: listener_config.users.as_deref().map(Users::load).transpose()?,
+        users: load_users(config)?,
         transactions: if listener_config.splits_transactions {
             TransactionMode::PerKey
         } else {
@@ -37,6 +37,12 @@ pub(super) async fn bind(config: &NodeConfig) -> anyhow::Result<Option<(RespList
         sentinel_name: listener_config.sentinel_name.clone(),
     };
     Ok(Some((listener, settings)))
+}
+
+/// Loads the users of the listener, if it has any.
+pub(super) fn load_users(config: &NodeConfig) -> anyhow::Result<Option<Users>> {
+    let path = config.redis.as_ref().and_then(|listener| listener.users.as_deref());
+    Ok(path.map(Users::load).transpose()?)
 }
 
 /// Returns the limits for Lua scripts. A node needs them even if it has no Redis listener, because other nodes forward

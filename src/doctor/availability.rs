@@ -8,6 +8,7 @@ use dynamomini_model::types::{Copies, Namespace, NodeId, NodeName, PartitionId, 
 use dynamomini_placement::quorum::Quorum;
 use dynamomini_placement::ring::Ring;
 use dynamomini_placement::view::ClusterView;
+use dynamomini_wire::status::STARTUP_CHECK_PENDING;
 
 use crate::format::{list, names, verb};
 use crate::{Finding, Kind, QueryResult, Severity, responders};
@@ -36,7 +37,7 @@ impl Availability {
             let owners = ring.preference_list(partition);
             let count = match owners.iter().filter(|owner| !unavailable.contains(owner)).count() {
                 0 => &mut availability.no_replica,
-                available if available == owners.len() => &mut availability.all_replicas,
+                available if available >= usize::from(replicas) => &mut availability.all_replicas,
                 available if available > usize::from(replicas / 2) => &mut availability.quorum,
                 _ => &mut availability.minority,
             };
@@ -115,8 +116,10 @@ impl<'a> Levels<'a> {
 pub(super) fn unavailable_members(queries: &[QueryResult], findings: &[Finding]) -> BTreeSet<NodeName> {
     let unreachable =
         findings.iter().filter(|finding| matches!(finding.kind, Kind::MemberDown | Kind::AddressUnreachable));
-    let without_storage =
-        responders(queries).filter(|(_, report)| matches!(&*report.storage.health, "down" | "catching-up"));
+    let without_storage = responders(queries).filter(|(_, report)| {
+        matches!(&*report.storage.health, "down" | "catching-up")
+            || report.not_ready.iter().any(|reason| reason.starts_with(STARTUP_CHECK_PENDING))
+    });
     unreachable
         .flat_map(|finding| &finding.nodes)
         .chain(without_storage.map(|(query, _)| &query.node))
@@ -144,8 +147,41 @@ pub(super) fn count(view: &ClusterView, unavailable: &BTreeSet<NodeName>) -> Vec
     entries.into_iter().map(|((_, counts), namespaces)| Availability { namespaces, ..counts }).collect()
 }
 
+/// Reports each group of namespaces whose partitions have fewer owners than the replication factor.
+pub(super) fn missing_replicas(view: &ClusterView) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for entry in count(view, &BTreeSet::new()).iter().filter(|entry| entry.all_replicas < entry.partitions()) {
+        let Availability { namespaces, replicas, .. } = entry;
+        let Some(ring) = namespaces.first().and_then(|namespace| view.ring_of(namespace)) else { continue };
+        let owners = ring.partitions().iter().map(|partition| ring.preference_list(partition).len()).min().unwrap_or(0);
+        let (severity, effect) = match entry.no_quorum() {
+            0 => (Severity::Warning, "fewer nodes may fail before requests do"),
+            _ => (Severity::Critical, "requests that need a majority fail"),
+        };
+        let name = if let [namespace] = &namespaces[..] { namespace.as_str() } else { "NAME" };
+        findings.push(Finding {
+            kind: Kind::ReplicasMissing,
+            severity,
+            nodes: Vec::new(),
+            summary: format!(
+                "{} {} {} only {owners} of {replicas} replicas",
+                verb(namespaces.len(), "namespace", "namespaces"),
+                list(namespaces.iter().map(ToString::to_string)),
+                verb(namespaces.len(), "has", "have"),
+            ),
+            evidence: format!("the cluster has too few nodes with data for N = {replicas}, so {effect}"),
+            remedy: format!(
+                "add nodes. To keep fewer replicas instead, run `dynamomini cluster copies {name} {owners} --force`"
+            ),
+        });
+    }
+    findings
+}
+
 /// Reports the partitions that have no quorum, if there are any.
 pub(super) fn no_quorum(availability: &[Availability], unavailable: &BTreeSet<NodeName>) -> Option<Finding> {
+    // `missing_replicas` explains a quorum that is lost although all members are available.
+    unavailable.first()?;
     let affected = || availability.iter().filter(|entry| entry.no_quorum() > 0);
     let worst = affected().max_by_key(|entry| entry.no_quorum())?;
     let namespaces: Vec<String> = affected().flat_map(|entry| &entry.namespaces).map(ToString::to_string).collect();
@@ -174,6 +210,7 @@ pub(super) fn unmet_levels(
     availability: &[Availability],
     unavailable: &BTreeSet<NodeName>,
 ) -> Option<Finding> {
+    unavailable.first()?;
     let down: BTreeSet<NodeId> = unavailable.iter().map(ClusterHash::node_id).collect();
     let running = view.members().iter().filter(|(node, _)| !down.contains(node));
     let sites: BTreeSet<Site> = running.map(|(_, member)| member.zone.site()).collect();
@@ -199,6 +236,9 @@ pub(super) fn unmet_levels(
             names(unavailable),
             verb(unavailable.len(), "is", "are"),
         ),
-        remedy: "restore these nodes, or lower the level with `dynamomini namespace set`".to_owned(),
+        remedy: format!(
+            "restore these nodes, or lower the levels with `dynamomini namespace set {} -r quorum -w quorum`",
+            if let [namespace] = &unmet[..] { namespace } else { "NAME" }
+        ),
     })
 }

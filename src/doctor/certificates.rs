@@ -1,10 +1,10 @@
 //! Detects certificates that have expired or expire soon. Each node's own certificate and the CA certificates in its
-//! chain are checked. Also reports revocation lists that may be out of date.
+//! chain are checked, and so are those of the administrators and clients that connect. Also reports revocation lists that may be out of date.
 
 use std::collections::BTreeMap;
 
 use dynamomini_model::types::NodeName;
-use dynamomini_wire::examine::CertificateExpiry;
+use dynamomini_wire::examine::{CertificateExpiry, NodeReport};
 
 use crate::format::{duration, names};
 use crate::{Finding, Kind, QueryResult, Severity, clocks, responders};
@@ -25,13 +25,42 @@ pub fn renewal_deadline(not_before_s: i64, not_after_s: i64) -> i64 {
 }
 
 pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
+    let expiring = expiring(queries, |report| &report.certificates);
+    expiring.into_iter().map(|(certificate, (nodes, remaining_s))| finding(certificate, &nodes, remaining_s)).collect()
+}
+
+/// Reports the certificates of administrators and clients.
+pub(super) fn of_clients(queries: &[QueryResult]) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (certificate, (nodes, remaining_s)) in expiring(queries, |report| &report.details.client_certificates) {
+        let subject = &certificate.subject;
+        let remaining = duration(remaining_s.unsigned_abs().saturating_mul(1_000));
+        let state = if remaining_s < 0 { "has expired".to_owned() } else { format!("expires in {remaining}") };
+        findings.push(Finding {
+            kind: Kind::CertificateExpiry,
+            severity: severity(remaining_s),
+            nodes: Vec::new(),
+            summary: format!("the certificate of {subject} {state}"),
+            evidence: format!("{subject} has connected to {} with it in the last hour", names(nodes)),
+            remedy: "run `dynamomini certs --dir DIR renew FILE` on the CA's host, and give the file to that client"
+                .to_owned(),
+        });
+    }
+    findings
+}
+
+/// Returns the listed certificates that expire soon, each with the nodes that list it and its remaining seconds.
+fn expiring<'a>(
+    queries: &'a [QueryResult],
+    listed: impl Fn(&'a NodeReport) -> &'a [CertificateExpiry],
+) -> BTreeMap<&'a CertificateExpiry, (Vec<&'a NodeName>, i64)> {
     // The clock of the host that collected the reports may be wrong, so correct its time by the median clock offset of
     // the nodes.
     let median_offset = clocks::median(&clocks::offsets(queries));
     let mut expiring: BTreeMap<&CertificateExpiry, (Vec<&NodeName>, i64)> = BTreeMap::new();
     for (query, report) in responders(queries) {
         let now_s = i64::try_from(query.at_ms).unwrap_or(i64::MAX).saturating_add(median_offset) / 1_000;
-        for certificate in &report.certificates {
+        for certificate in listed(report) {
             let remaining_s = certificate.not_after_s.saturating_sub(now_s);
             // The node used its own clock, which may be wrong, to decide which certificates to report. Check their
             // expiry again with the corrected time.
@@ -40,7 +69,11 @@ pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
             }
         }
     }
-    expiring.into_iter().map(|(certificate, (nodes, remaining_s))| finding(certificate, &nodes, remaining_s)).collect()
+    expiring
+}
+
+fn severity(remaining_s: i64) -> Severity {
+    if remaining_s < CRITICAL_S { Severity::Critical } else { Severity::Warning }
 }
 
 /// Reports the nodes that may accept revoked certificates, because their revocation lists are not current.
@@ -72,12 +105,17 @@ fn finding(certificate: &CertificateExpiry, nodes: &[&NodeName], remaining_s: i6
         (false, false) => format!("a CA certificate in the chain of {node_names} expires in {remaining}"),
     };
     let remedy = match own {
-        true => "run `dynamomini certs renew`; the node reloads the new certificate automatically",
-        false => "create a new CA or intermediate certificate, and reissue the node certificates with it",
+        true => {
+            "run `dynamomini certs --dir DIR renew FILE` on the CA's host, and copy the file to the node, which reloads it"
+        }
+        false => {
+            "renew it, with `dynamomini certs --dir DIR renew FILE --days 3650` if it is the built-in CA, and copy it to all \
+                  nodes and clients"
+        }
     };
     Finding {
         kind: Kind::CertificateExpiry,
-        severity: if remaining_s < CRITICAL_S { Severity::Critical } else { Severity::Warning },
+        severity: severity(remaining_s),
         nodes: nodes.iter().map(|node| (*node).clone()).collect(),
         summary,
         evidence: match remaining_s < 0 {

@@ -48,12 +48,13 @@ pub(super) fn is_explained_by_cut(job: &FailingJob, unreachable: &[&NodeName]) -
 }
 
 /// Reports the jobs that keep failing, unless one of the `other` findings already names a likely cause. Most jobs fail
-/// while a member or a store is unavailable.
+/// while a member or a store is unavailable or catching up.
 pub(super) fn find(queries: &[QueryResult], other: &[Finding]) -> Vec<Finding> {
     let is_cause = |finding: &Finding| {
         matches!(finding.kind, Kind::MemberDown | Kind::AddressUnreachable | Kind::PortBlocked | Kind::StorageUnhealthy)
     };
-    if other.iter().any(is_cause) {
+    let is_catching_up = responders(queries).any(|(_, report)| report.storage.health == "catching-up");
+    if is_catching_up || other.iter().any(is_cause) {
         return Vec::new();
     }
 

@@ -21,6 +21,7 @@ mod restores;
 mod settings;
 mod sites;
 mod statuses;
+mod stopping;
 mod storage;
 mod tasks;
 #[cfg(test)]
@@ -37,6 +38,7 @@ pub use finding::{Finding, Severity};
 pub use loss::is_lossy;
 pub use paths::NEVER_HEARD_MS;
 pub use statuses::{partial_reports, sees_all_members};
+pub use stopping::{StopVerdict, check_stop};
 
 use crate::cuts::Cuts;
 
@@ -131,6 +133,8 @@ pub fn diagnose(view: &ClusterView, queries: &[QueryResult]) -> Diagnosis {
         unavailable.extend(cuts.outside_largest_side());
         availability = availability::count(view, &unavailable);
     }
+    findings.extend(availability::missing_replicas(view));
+    findings.sort_by_key(|finding| (finding.severity, finding.kind));
     all.extend(findings.into_iter().chain(sites::find(view)));
 
     let is_accepted = |finding: &Finding| {
@@ -150,6 +154,7 @@ fn examine(queries: &[QueryResult]) -> Vec<Finding> {
     findings.extend(loss::find(queries, &diagnosed));
     findings.extend(clocks::find(queries));
     findings.extend(certificates::find(queries));
+    findings.extend(certificates::of_clients(queries));
     findings.extend(certificates::outdated_crls(queries));
     findings.extend(storage::find(queries));
     findings.extend(settings::find(queries));

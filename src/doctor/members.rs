@@ -142,7 +142,10 @@ fn down(
             format!("; connections to its address {address} fail ({error})")
         };
     }
-    let replace = format!("If its disk or host is lost, run `dynamomini cluster replace {node} NEW`");
+    let replace = format!(
+        "If its disk is lost, start it with an empty one. If its host is lost, start a new node and run \
+         `dynamomini cluster replace {node} NEW`, or continue without it with `dynamomini cluster remove {node}`"
+    );
     let is_rejected =
         connect_failures.iter().any(|(_, failure)| failure.cause(node) == ConnectFailureCause::Certificate);
     let (summary, observed, remedy) = match process {
@@ -265,9 +268,17 @@ pub(super) fn not_ready(queries: &[QueryResult], explained: &[NodeName]) -> Vec<
         nodes: vec![query.node.clone()],
         summary: format!("{} is not ready", query.node),
         evidence: report.not_ready.join("; "),
-        remedy: "the node recovers automatically once the cause is resolved; start any nodes that it is waiting for; \
-                 if it waits for a node that is permanently lost, run `dynamomini accept-loss` on its host"
-            .to_owned(),
+        remedy: not_ready_remedy(report),
     };
     unready.map(finding).collect()
+}
+
+fn not_ready_remedy(report: &NodeReport) -> String {
+    // `accept-loss` only ends the wait for other members.
+    if !report.not_ready.iter().any(|reason| reason.contains("; waiting for ")) {
+        return "correct the cause named above, if any; the node then becomes ready automatically".to_owned();
+    }
+    "start the members that it waits for; if one of them is permanently lost, replace or remove it, or give up the writes \
+     that only it has with `dynamomini accept-loss --config FILE --node-data-dir DIR` on the waiting node's host"
+        .to_owned()
 }

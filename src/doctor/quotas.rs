@@ -92,6 +92,6 @@ fn finding(namespace: &Namespace, limit: TightestLimit) -> Finding {
         nodes: Vec::new(),
         summary,
         evidence: format!("it holds about {description}{eviction}"),
-        remedy: format!("delete keys, or raise the limit with `dynamomini namespace set {namespace} {flag}`"),
+        remedy: format!("delete keys, or raise the limit with `dynamomini namespace set {namespace} {flag} LIMIT`"),
     }
 }

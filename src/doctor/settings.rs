@@ -19,18 +19,7 @@ pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
 
     let all_names: BTreeSet<&str> =
         current.iter().flat_map(|report| report.settings.iter().map(|(name, _)| name.as_str())).collect();
-    let mut findings: Vec<Finding> = all_names.into_iter().filter_map(|name| differs(name, &current)).collect();
-    findings.extend(responders(queries).filter(|(_, report)| !report.overridden.is_empty()).map(|(query, report)| {
-        Finding {
-            kind: Kind::SettingsDiffer,
-            severity: Severity::Warning,
-            nodes: vec![query.node.clone()],
-            summary: format!("the configuration of {} differs from the cluster's settings", query.node),
-            evidence: report.overridden.join("; "),
-            remedy: "update the configuration to match the cluster".to_owned(),
-        }
-    }));
-    findings
+    all_names.into_iter().filter_map(|name| differs(name, &current)).collect()
 }
 
 fn differs(name: &str, reports: &[&NodeReport]) -> Option<Finding> {

@@ -77,7 +77,7 @@ pub fn partial_reports(
                 uptime_s: status.uptime_s,
                 not_ready: status.not_ready.clone(),
                 storage: StorageState { health: health.to_owned(), reason: reason.to_owned(), ..Default::default() },
-                overridden: status.layout.overruled.clone(),
+                overridden: Vec::new(),
                 peers: status.peers.iter().filter_map(|peer| peer_report(status, peer)).collect(),
                 hints: status.hints,
                 quic: member.quic.clone(),

@@ -2,6 +2,7 @@
 
 use dynamomini_common::limits;
 use dynamomini_common::meter::quantity::bytes;
+use dynamomini_model::storage_health::FILE_DELETED;
 use dynamomini_wire::examine::{DiskSpace, NodeReport, OpenFiles, StorageAlert, StorageState};
 
 use crate::{Finding, Kind, QueryResult, Severity, responders};
@@ -29,7 +30,7 @@ fn check_node(report: &NodeReport) -> Vec<Finding> {
     };
     let StorageState { health, reason, corrupt: damaged, risks, .. } = &report.storage;
     let mut findings = Vec::new();
-    if let Some((kind, severity, condition, remedy)) = classify_health(health) {
+    if let Some((kind, severity, condition, remedy)) = classify_health(health, reason) {
         findings.push(finding(
             kind,
             severity,
@@ -39,8 +40,8 @@ fn check_node(report: &NodeReport) -> Vec<Finding> {
         ));
     }
     if *damaged > 0 {
-        let remedy = "other replicas will repair the data, or run `dynamomini accept-loss` if there are none; check \
-                      the kernel log for disk errors, and replace the disk";
+        let remedy = "the other owners repair the records; check the kernel log for disk errors, and replace the disk. \
+                      This finding ends when the node restarts, or after an hour";
         let evidence = format!("{damaged} records failed their checksum in the last hour");
         let summary = format!("the disk of {node} returns corrupt data");
         findings.push(finding(Kind::StorageUnhealthy, Severity::Critical, summary, evidence, remedy.to_owned()));
@@ -63,6 +64,13 @@ fn check_node(report: &NodeReport) -> Vec<Finding> {
             Some(StorageAlert::DiskLow) => {
                 (Kind::DiskAlmostFull, Severity::Warning, format!("the Redis server of {node} is short of disk space"))
             }
+            // A finding about the health or about corruption already has the errors as its evidence.
+            Some(StorageAlert::RecurringErrors) if *damaged > 0 || matches!(&**health, "down" | "read-only") => {
+                continue;
+            }
+            Some(StorageAlert::RecurringErrors) => {
+                (Kind::StorageUnhealthy, Severity::Warning, format!("the storage of {node} keeps returning errors"))
+            }
             None => (Kind::RedisLosesData, Severity::Warning, format!("the Redis server of {node} may lose data")),
         };
         findings.push(finding(kind, severity, summary, evidence.unwrap_or(risk).to_owned(), remedy.clone()));
@@ -70,8 +78,7 @@ fn check_node(report: &NodeReport) -> Vec<Finding> {
     if let Some((severity, space)) = report.disk.and_then(low_space) {
         let evidence =
             format!("{} of {} are free on the data directory's file system", bytes(space.free), bytes(space.total));
-        let remedy =
-            "free up space or use a larger disk; `dynamomini cluster weight` reduces the node's share of the data";
+        let remedy = "free up space, use a larger disk, add nodes, or delete keys";
         findings.push(finding(
             Kind::DiskAlmostFull,
             severity,
@@ -93,18 +100,25 @@ fn check_node(report: &NodeReport) -> Vec<Finding> {
 }
 
 /// Maps a storage health state to a finding's kind, severity, description and remedy. `None` means no finding.
-fn classify_health(health: &str) -> Option<(Kind, Severity, &'static str, &'static str)> {
+fn classify_health(health: &str, reason: &str) -> Option<(Kind, Severity, &'static str, &'static str)> {
     let kind = Kind::StorageUnhealthy;
     let critical = Severity::Critical;
     match health {
-        "down" => {
-            Some((kind, critical, "is down", "check the node's log; fallback nodes take its writes until it recovers"))
+        "down" if reason.ends_with(FILE_DELETED) => {
+            Some((kind, critical, "is down", "restart the node, which then copies its data from the other owners"))
         }
+        "down" => Some((
+            kind,
+            critical,
+            "is down",
+            "check its disk and the kernel log, or its Redis server; the node recovers automatically once they work",
+        )),
         "read-only" => Some((
             kind,
             critical,
             "rejects writes",
-            "free up the disk space or the Redis memory named above, or delete keys; writes resume automatically",
+            "correct the cause named above, for example by freeing disk space or Redis memory, or by deleting keys; \
+             writes resume automatically",
         )),
         "losing-data" => Some((
             Kind::RedisLosesData,

@@ -17,7 +17,8 @@ use dynamomini_wire::status::{NodeStatus, PeerStatus};
 use dynamomini_wire::tasks::{MemberProblem, Task, TaskKind, TaskState};
 
 use crate::{
-    Diagnosis, Examination, Finding, Kind, ProcessState, QueryResult, Severity, diagnose, examine, partial_reports,
+    Diagnosis, Examination, Finding, Kind, ProcessState, QueryResult, Severity, StopVerdict, check_stop, diagnose,
+    examine, partial_reports,
 };
 
 const NOW_MS: u64 = 1_700_000_000_000;
@@ -412,7 +413,7 @@ fn certificate_expiry_anywhere_in_chain() {
     let authority = only(examine_with(|queries| {
         queries.iter_mut().for_each(|query| report(query).certificates[1] = certificate("CN=authority", false, 1));
     }));
-    let fragments = ["in the chain of n1, n2 and n3", "CN=authority", "new CA"];
+    let fragments = ["in the chain of n1, n2 and n3", "CN=authority", "renew"];
     assert_finding(&authority, Kind::CertificateExpiry, Severity::Critical, &["n1", "n2", "n3"], &fragments);
 }
 
@@ -480,8 +481,6 @@ fn differing_settings_name_the_minority() {
     assert_finding(&finding, Kind::SettingsDiffer, Severity::Warning, &["n2"], &fragments);
     let more = single_finding(|report| report.settings.push(r("one")));
     assert_finding(&more, Kind::SettingsDiffer, Severity::Warning, &["n1"], &["not set on n2 and n3"]);
-    let overruled = single_finding(|report| report.overridden.push("says n = 2; the cluster goes by 3".to_owned()));
-    assert_finding(&overruled, Kind::SettingsDiffer, Severity::Warning, &["n1"], &["goes by 3"]);
 }
 
 #[test]
@@ -988,4 +987,62 @@ fn slight_single_or_past_loss_is_not_reported() {
     for link in [slight, single, past] {
         assert_eq!(examine_with(|queries| report(&mut queries[0]).details.links.push(link)), []);
     }
+}
+
+fn cluster_view(nodes: &[&str], policy: NamespacePolicy) -> ClusterView {
+    let member = |node: &&str| MemberInfo {
+        name: name(node),
+        quic: format!("{node}:7400"),
+        zone: "default".parse().unwrap(),
+        weight: 100,
+    };
+    let info = ClusterInfo {
+        cluster: "c".parse().unwrap(),
+        partitions: Partitions::new(64).unwrap(),
+        members: nodes.iter().map(member).collect(),
+        namespaces: vec![(Namespace::default(), policy)],
+        node: name("n1"),
+        layout: Layout::default(),
+    };
+    ClusterView::new(info.with_initial_layout()).unwrap()
+}
+
+#[test]
+fn replicas_are_counted_against_n() {
+    for (nodes, severity) in [(&["n1", "n2"][..], Severity::Warning), (&["n1"], Severity::Critical)] {
+        let queries: Vec<QueryResult> = nodes.iter().copied().map(healthy).collect();
+        let diagnosis = diagnose(&cluster_view(nodes, NamespacePolicy::default()), &queries);
+        assert_eq!(diagnosis.availability[0].all_replicas, 0);
+        let remedy = format!("cluster copies default {}", nodes.len());
+        assert_finding(&only(diagnosis.findings), Kind::ReplicasMissing, severity, &[], &["of 3 replicas", &remedy]);
+    }
+}
+
+#[test]
+fn node_is_safe_to_stop_only_while_the_others_are_a_quorum() {
+    let nodes = ["n1", "n2", "n3"];
+    let view = cluster_view(&nodes, NamespacePolicy::default());
+    type Change<'a> = &'a dyn Fn(&mut [QueryResult]);
+    let verdict = |stopped: &str, change: Change<'_>| {
+        let mut queries = nodes.map(healthy);
+        change(&mut queries);
+        check_stop(&view, &queries, &[name(stopped)])
+    };
+    assert_eq!(verdict("n1", &|_| {}), StopVerdict::Safe);
+
+    let problems: [Change<'_>; 4] = [
+        &|queries| queries[2].report = Err("timed out".to_owned()),
+        &|queries| report(&mut queries[2]).not_ready.push("the node is starting".to_owned()),
+        &|queries| report(&mut queries[2]).storage.health = "catching-up".to_owned(),
+        &|queries| report(&mut queries[1]).peers.push(unreached("n3", MemberState::Alive)),
+    ];
+    for problem in problems {
+        assert!(matches!(verdict("n1", problem), StopVerdict::NotYet(reasons) if reasons[1].starts_with("n3")));
+        assert_eq!(verdict("n3", problem), StopVerdict::Safe);
+    }
+
+    let queries = nodes.map(healthy);
+    assert!(matches!(check_stop(&view, &queries, &[name("n1"), name("n2")]), StopVerdict::Never(_)));
+    let needs_all = cluster_view(&nodes, NamespacePolicy { w: Consistency::All, ..NamespacePolicy::default() });
+    assert!(matches!(check_stop(&needs_all, &queries, &[name("n1")]), StopVerdict::Never(_)));
 }

@@ -9,6 +9,8 @@ pub enum Kind {
     NoQuorum,
     /// A member is down or was stopped.
     MemberDown,
+    /// A namespace has fewer owners than its replication factor.
+    ReplicasMissing,
     /// A member repeatedly goes down and recovers.
     MemberFlaps,
     /// A member is alive, but nothing responds at its advertised address.
@@ -65,10 +67,11 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds, in reporting order.
-    pub const ALL: [Self; 30] = [
+    pub const ALL: [Self; 31] = [
         Self::SiteUnreachable,
         Self::NoQuorum,
         Self::MemberDown,
+        Self::ReplicasMissing,
         Self::MemberFlaps,
         Self::AddressUnreachable,
         Self::QueryFailed,
@@ -104,6 +107,7 @@ impl Kind {
             Self::SiteUnreachable => "site_unreachable",
             Self::NoQuorum => "no_quorum",
             Self::MemberDown => "member_down",
+            Self::ReplicasMissing => "replicas_missing",
             Self::MemberFlaps => "member_flaps",
             Self::AddressUnreachable => "address_silent",
             Self::QueryFailed => "not_asked",

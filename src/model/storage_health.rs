@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+/// The end of the reason for which a store with a deleted file is down. `doctor` recognizes it.
+pub const FILE_DELETED: &str = "was deleted or moved while the node was running";
+
 /// The health of a member's storage engine, as observed from real operations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StorageHealth {
@@ -51,5 +54,17 @@ impl StorageHealth {
     /// store.
     pub fn read_rank(self) -> u8 {
         if self == Self::ReadOnly { Self::Ok.rank() } else { self.rank() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rank_is_the_position_in_the_list() {
+        for (index, health) in StorageHealth::ALL.into_iter().enumerate() {
+            assert_eq!(usize::from(health.rank()), index);
+        }
     }
 }

@@ -42,7 +42,7 @@ mod watch;
 
 use std::collections::BTreeSet;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -56,7 +56,7 @@ use dynamomini_gossip::members::gossip;
 use dynamomini_gossip::members::gossip::{DriverCommand, Gossip, GossipError, GossipParts};
 pub use dynamomini_gossip::members::outages::Outage;
 use dynamomini_gossip::members::peers::Peers;
-use dynamomini_gossip::members::views::{Views, override_warnings};
+use dynamomini_gossip::members::views::Views;
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::rate_limits::RateLimits;
@@ -219,9 +219,7 @@ pub enum RenewError {
 fn initial_view(cluster: ClusterInfo, saved: Option<Layout>, catalog: Arc<Catalog>) -> Result<ClusterView, StartError> {
     let newer = saved.filter(|saved| saved.version > cluster.layout.version);
     let info = newer.map_or_else(|| cluster.clone(), |saved| cluster.with_layout(saved));
-    let view = ClusterView::with_catalog(info, catalog)?;
-    override_warnings(&view).into_iter().for_each(|text| tracing::warn!("{text}"));
-    Ok(view)
+    Ok(ClusterView::with_catalog(info, catalog)?)
 }
 
 /// Loads the hash trees that were saved at the last shutdown.
@@ -256,6 +254,16 @@ impl std::fmt::Debug for Node {
 }
 
 impl Node {
+    /// Loads the state that [`Self::start`] loads from the data directory.
+    ///
+    /// # Errors
+    /// Fails if `start` would fail because of that state or the cluster description.
+    pub fn check(cluster: ClusterInfo, data_dir: &Path) -> Result<(), StartError> {
+        let (_, saved, catalog) = Ownership::open(Some(data_dir), &cluster).map_err(StartError::Layout)?;
+        initial_view(cluster, saved, catalog)?;
+        Ok(Gossip::check_files(data_dir)?)
+    }
+
     /// Starts the node. It serves requests once this returns.
     ///
     /// # Errors
@@ -354,6 +362,7 @@ impl Node {
         core.env.job("exclusion", core.exclusion.clone().run(core.rebalancer.clone()));
         dynamomini_repair::start(&core.repairer);
         dynamomini_quota::start(&core.atomic);
+        core.env.job("self_test", core.replica.clone().run_self_tests(core.env.clone()));
         core.env.job("activity", examine::record_activity(core.clone()));
         dynamomini_ownership::start(&core.rebalancer, joining);
         endpoint.serve(Serve(core.clone()));

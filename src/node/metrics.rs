@@ -159,7 +159,7 @@ async fn storage(base: &NodeHandles) -> Vec<Family> {
         families.push(Family::gauge(
             "dynamomini_storage_bytes",
             "Size of the store, as reported by the storage engine.",
-            size.bytes,
+            size.footprint,
         ));
     }
     families

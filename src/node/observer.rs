@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dynamomini_common::meter::Family;
+use dynamomini_doctor::StopVerdict;
 use dynamomini_model::types::{Namespace, NamespacePolicy, NamespaceUsage, NodeName, Quota, RateLimit};
 use dynamomini_wire::examine::NodeLoad;
 use dynamomini_wire::gossip::MembersReport;
@@ -85,6 +86,11 @@ impl Observer {
     /// Returns recent health reports of all members, with the findings.
     pub async fn examination(&self) -> Arc<Examination> {
         examine::examination(&self.0).await
+    }
+
+    /// Checks whether this node can be stopped without making any key unavailable.
+    pub async fn stop_verdict(&self) -> StopVerdict {
+        examine::stop_verdict(&self.0).await
     }
 
     /// Returns a summary of the cluster.

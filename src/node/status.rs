@@ -2,14 +2,12 @@
 
 use dynamomini_common::env::millis;
 use dynamomini_common::meter::Distribution;
-use dynamomini_gossip::members::views::override_warnings;
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::NodeId;
 use dynamomini_ownership::tasks;
 use dynamomini_placement::layout::Change;
 use dynamomini_repair::sync;
-use dynamomini_replica::health_status;
 use dynamomini_replica::stats::StorageCall;
 use dynamomini_storage::Health;
 use dynamomini_transport::Identity;
@@ -17,7 +15,7 @@ use dynamomini_wire::error::ServeError;
 use dynamomini_wire::gossip::MembersReport;
 use dynamomini_wire::properties::RequestKind;
 use dynamomini_wire::relay::SiteLag;
-use dynamomini_wire::status::{ChangeStatus, LayoutStatus, NodeStatus};
+use dynamomini_wire::status::{ChangeStatus, LayoutStatus, NodeStatus, STARTUP_CHECK_PENDING};
 use tokio::time::Instant;
 
 use crate::core::Core;
@@ -50,7 +48,7 @@ pub(crate) async fn status(core: &Core) -> NodeStatus {
         epoch: core.replica.epoch(),
         health: health(core),
         keys: size.keys.saturating_sub(size.system),
-        bytes: size.bytes,
+        bytes: size.footprint,
         hints: core.replica.hint_budget().total(),
         peers: core.peers.status(&view),
         counters: core.meters.counters().map(|(name, _, count)| (name.to_owned(), count.get())).to_vec(),
@@ -82,7 +80,7 @@ pub(crate) fn layout(core: &Core) -> LayoutStatus {
         what: view.layout().differences().iter().map(Change::describe).collect(),
         copies_left: tasks::copies_left(&core.rebalancer),
     });
-    LayoutStatus { version: view.version(), change, overruled: override_warnings(&view) }
+    LayoutStatus { version: view.version(), change, overruled: Vec::new() }
 }
 
 /// Returns how far each other site is behind this node's site, as far as this node knows.
@@ -125,13 +123,12 @@ fn non_empty<const N: usize>(distributions: [(&str, Distribution); N]) -> Vec<(S
 
 /// Returns the storage health as one word, followed by the reason unless it is `ok`.
 pub(crate) fn health(base: &NodeHandles) -> String {
-    let health = &base.replica.health();
-    if let (StorageHealth::CatchingUp, Some(reason)) = (base.replica.health_status(), base.replica.gate().catching_up())
-    {
-        return format!("{}: {reason}", StorageHealth::CatchingUp.as_str());
+    let health = base.replica.health();
+    let status = base.replica.health_status();
+    let state = status.as_str();
+    if status == StorageHealth::CatchingUp {
+        return format!("{state}: {}", base.replica.gate().catching_up().unwrap_or(STARTUP_CHECK_PENDING));
     }
-
-    let state = health_status(health).as_str();
     match health {
         Health::Ok => state.to_owned(),
         Health::Slow { average } => format!("{state}: {} ms per call", average.as_millis()),

@@ -149,7 +149,7 @@ async fn step_of_return(
         progress.discarded_under = Some(entry);
         Ok(())
     } else {
-        find_witnesses(&rebalancer.repairer, entry).await;
+        find_witnesses(&rebalancer.repairer, entry).await.map_err(|error| error.to_string())?;
         change(rebalancer, &is_current, &|_| None).await?;
         tracing::info!("discarded the records that were out of date; catching up");
         Ok(())

@@ -77,10 +77,10 @@ impl Rebalancer {
     /// node's layout version, which background repair does not send.
     pub fn check_earlier_member(&self, kind: RequestKind, sender_layout: Option<u64>) -> Result<(), ServeError> {
         use RequestKind::{Apply, Dropped, SyncRecords, SyncRoots, SyncSums};
-        let view = self.view();
-        if view.members().len() > 1 || kind == RequestKind::Layout {
+        if kind == RequestKind::Layout || self.views.member_count() > 1 {
             return Ok(());
         }
+        let view = self.view();
         let is_foreign = match sender_layout {
             Some(version) => version > view.version(),
             None => matches!(kind, Apply | Dropped | SyncRecords | SyncRoots | SyncSums),

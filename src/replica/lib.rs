@@ -42,6 +42,7 @@ pub mod read_gate;
 mod read_steps;
 mod reads;
 mod reserve;
+mod self_test;
 mod send_times;
 pub mod shards;
 mod size_cache;
@@ -130,6 +131,7 @@ pub struct Replica {
     gate: Arc<ReadGate>,
     journal: Arc<Journal>,
     size: Arc<SizeCache>,
+    self_test_result: Arc<self_test::SelfTestResult>,
     dedup: SharedDedupTable,
     acceptor: Arc<Acceptor>,
     hint_budget: Arc<HintBudget>,
@@ -223,6 +225,7 @@ impl Replica {
             gate,
             journal,
             size: Arc::default(),
+            self_test_result: Arc::default(),
             dedup,
             acceptor,
             hint_budget,

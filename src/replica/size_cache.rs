@@ -87,7 +87,7 @@ mod tests {
         let keys = calls.fetch_add(1, Ordering::Relaxed) + 1;
         async move {
             tokio::time::sleep(delay).await;
-            Ok(StoreSize { keys, system: 0, bytes: 7 })
+            Ok(StoreSize { keys, system: 0, bytes: 7, footprint: 7 })
         }
     }
 

@@ -20,8 +20,17 @@ impl Replica {
         self.engine.epoch()
     }
 
+    /// Returns the health of the store. Routing, readiness, gossip and the reports all derive from this value.
     pub fn health(&self) -> Health {
-        self.engine.health()
+        match (self.engine.health(), self.self_test_result.error()) {
+            (Health::Ok | Health::Slow { .. }, Some(reason)) => Health::Down { reason },
+            (health, _) => health,
+        }
+    }
+
+    /// Returns the latest error of the disk or of the Redis connection, while such errors keep occurring.
+    pub fn recurring_error(&self) -> Option<String> {
+        self.engine.recurring_error()
     }
 
     /// Returns whether the store rejects new keys, for lack of memory or because it is read-only.

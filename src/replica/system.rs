@@ -187,6 +187,11 @@ pub(super) fn self_test_key(node: NodeId) -> StorageKey {
     storage_key(node, b"check", b"")
 }
 
+/// Returns the key of the witnesses that the node has found on its return from a long absence.
+pub(super) fn witnesses_key(node: NodeId) -> StorageKey {
+    storage_key(node, b"return", b"")
+}
+
 /// Returns the key of the cluster's lineage ID, which tells whether a backup was taken from this cluster. See
 /// `node::backup`.
 pub(super) fn lineage_key(node: NodeId) -> StorageKey {

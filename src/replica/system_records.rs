@@ -15,7 +15,7 @@ use crate::Replica;
 use crate::system::{
     OwnCheckpoint, decode, decode_frontier, decode_own_checkpoint, discarded_key, encode, encode_own_checkpoint,
     frontier_key, frontier_prefix, lineage_key, maintains_unvoted, own_checkpoint_key, peer_checkpoint_key,
-    peer_checkpoint_prefix, peer_of_checkpoint_key, self_test_key, unvoted_key,
+    peer_checkpoint_prefix, peer_of_checkpoint_key, unvoted_key, witnesses_key,
 };
 
 impl Replica {
@@ -118,6 +118,19 @@ impl Replica {
         self.engine.write(epoch, vec![put]).await
     }
 
+    /// Reads the witnesses that were stored in `epoch`.
+    pub async fn witnesses(&self, epoch: Epoch) -> Result<Vec<NodeId>, StoreError> {
+        let stored: Option<(Epoch, Vec<NodeId>)> = self.read_system_record(&witnesses_key(self.node)).await?;
+        Ok(stored.filter(|(stored_in, _)| *stored_in == epoch).map(|(_, members)| members).unwrap_or_default())
+    }
+
+    /// Writes the witnesses and syncs them to disk. Fails if the storage epoch is no longer `epoch`.
+    pub async fn write_witnesses(&self, epoch: Epoch, members: &[NodeId]) -> Result<(), StoreError> {
+        let value = encode(self.locator.hash(), &(epoch, members));
+        self.engine.write(epoch, vec![Mutation::Put { slot: witnesses_key(self.node), value }]).await?;
+        self.engine.flush().await
+    }
+
     /// Returns the cluster's lineage ID. If none is stored, stores and returns `offered`.
     pub async fn lineage(&self, offered: Option<u128>) -> Result<Option<u128>, StoreError> {
         let storage_key = lineage_key(self.node);
@@ -133,20 +146,6 @@ impl Replica {
                 Err(StoreError::EpochChanged) => {}
                 Err(error) => return Err(error),
             }
-        }
-    }
-
-    /// Writes a small system record and reads it back. This detects storage failures on an otherwise idle node.
-    pub async fn self_test(&self, value: Bytes) -> Result<(), StoreError> {
-        let storage_key = self_test_key(self.node);
-        let epoch = self.engine.epoch();
-        self.engine.write(epoch, vec![Mutation::Put { slot: storage_key.clone(), value: value.clone() }]).await?;
-
-        let read = self.engine.get_many(&[storage_key]).await?;
-        match read.as_slice() {
-            [Some(found)] if *found == value => Ok(()),
-            _ if self.engine.epoch() != epoch => Err(StoreError::EpochChanged),
-            _ => Err(StoreError::Corrupt("the self-test read back different data than it wrote".to_owned())),
         }
     }
 

@@ -1,5 +1,8 @@
 //! The health of a store, derived from the faults that its engine reports and from the latency of its calls.
 
+use std::collections::VecDeque;
+use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -14,7 +17,7 @@ pub enum Health {
     Ok,
     /// The store works, but calls take longer than [`limits::STORE_SLOW`] on average.
     Slow {
-        /// Moving average of the duration of a call.
+        /// The moving average of the duration of a call. An unfinished call counts as if it finished now.
         average: Duration,
     },
     /// The store serves reads and rejects writes.
@@ -41,23 +44,51 @@ pub(crate) enum Fault {
     ReadOnly(String),
     #[allow(dead_code, reason = "only the optional Redis engine reports this fault")]
     LosingData(String),
-    #[allow(dead_code, reason = "only the optional Redis engine reports this fault")]
     Down(String),
+}
+
+impl Fault {
+    fn reason(&self) -> &str {
+        match self {
+            Self::Full(reason) | Self::ReadOnly(reason) | Self::LosingData(reason) | Self::Down(reason) => reason,
+        }
+    }
+}
+
+/// The latest errors of a disk or a connection, including those that a retry has hidden from the caller.
+#[derive(Debug, Default)]
+pub(crate) struct ErrorLog(Mutex<VecDeque<(Instant, String)>>);
+
+impl ErrorLog {
+    pub(crate) fn record(&self, error: &dyn fmt::Display) {
+        let mut errors = self.0.lock();
+        if errors.len() == limits::STORE_ERRORS_MIN {
+            errors.pop_front();
+        }
+        errors.push_back((Instant::now(), error.to_string()));
+    }
+
+    /// Returns the latest error, if enough errors have occurred within [`limits::STORE_ERRORS_WINDOW`].
+    pub(crate) fn recurring(&self) -> Option<String> {
+        let errors = self.0.lock();
+        let (first_at, _) = errors.front()?;
+        let is_recurring = errors.len() == limits::STORE_ERRORS_MIN && first_at.elapsed() < limits::STORE_ERRORS_WINDOW;
+        errors.back().filter(|_| is_recurring).map(|(_, error)| error.clone())
+    }
 }
 
 /// Tracks the latency and the current fault of one engine.
 #[derive(Debug, Default)]
 pub(crate) struct HealthMonitor {
     state: Mutex<State>,
+    pub(crate) errors: Arc<ErrorLog>,
 }
 
 #[derive(Debug, Default)]
 struct State {
     average: Duration,
-    in_flight: usize,
-    /// The time from which stalls are measured. It is updated whenever a call finishes, and whenever a call starts on
-    /// an idle engine.
-    last_progress: Option<Instant>,
+    /// The start times of the unfinished calls, oldest first.
+    unfinished: VecDeque<Instant>,
     fault: Option<Fault>,
 }
 
@@ -71,12 +102,9 @@ pub(crate) struct CallGuard<'a> {
 impl HealthMonitor {
     /// Records the start of a call.
     pub(crate) fn begin(&self) -> CallGuard<'_> {
-        let started = Instant::now();
         let mut state = self.lock();
-        if state.in_flight == 0 {
-            state.last_progress = Some(started);
-        }
-        state.in_flight += 1;
+        let started = Instant::now();
+        state.unfinished.push_back(started);
         drop(state);
         CallGuard { monitor: self, started }
     }
@@ -91,7 +119,7 @@ impl HealthMonitor {
         let mut state = self.lock();
         if state.fault != fault {
             match &fault {
-                Some(fault) => tracing::warn!(?fault, "storage is degraded"),
+                Some(fault) => tracing::warn!(reason = fault.reason(), "storage is degraded"),
                 None => tracing::info!("storage has recovered"),
             }
             state.fault = fault;
@@ -101,10 +129,12 @@ impl HealthMonitor {
     /// Returns the current health.
     pub(crate) fn health(&self) -> Health {
         let state = self.lock();
+        // Other calls may keep finishing, as reads from the page cache do while every sync hangs.
+        let longest_wait = state.unfinished.front().map(Instant::elapsed).unwrap_or_default();
         match &state.fault {
             Some(Fault::Down(reason)) => return Health::Down { reason: reason.clone() },
-            _ if state.is_stalled() => {
-                let reason = format!("no storage operation has completed for {} s", limits::STORE_STALLED.as_secs());
+            _ if longest_wait > limits::STORE_STALLED => {
+                let reason = format!("a storage operation has not completed for {} s", longest_wait.as_secs());
                 return Health::Down { reason };
             }
             Some(Fault::LosingData(reason)) => return Health::LosingData { reason: reason.clone() },
@@ -113,7 +143,8 @@ impl HealthMonitor {
             }
             None => {}
         }
-        if state.average > limits::STORE_SLOW { Health::Slow { average: state.average } } else { Health::Ok }
+        let average = state.average.max(state.average_with(longest_wait));
+        if average > limits::STORE_SLOW { Health::Slow { average } } else { Health::Ok }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -122,17 +153,19 @@ impl HealthMonitor {
 }
 
 impl State {
-    fn is_stalled(&self) -> bool {
-        self.in_flight > 0 && self.last_progress.is_some_and(|at| at.elapsed() > limits::STORE_STALLED)
+    /// Returns the moving average after one more call.
+    fn average_with(&self, duration: Duration) -> Duration {
+        (self.average * 7 + duration) / 8
     }
 }
 
 impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
         let mut state = self.monitor.lock();
-        state.in_flight -= 1;
-        state.last_progress = Some(Instant::now());
-        state.average = (state.average * 7 + self.started.elapsed()) / 8;
+        let position = state.unfinished.partition_point(|started| *started < self.started);
+        let removed = state.unfinished.remove(position);
+        debug_assert_eq!(removed, Some(self.started));
+        state.average = state.average_with(self.started.elapsed());
     }
 }
 
@@ -164,6 +197,32 @@ mod tests {
         assert!(matches!(monitor.health(), Health::Down { .. }));
         drop(call);
         assert!(!matches!(monitor.health(), Health::Down { .. }));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn finished_calls_do_not_hide_a_stalled_one() {
+        let monitor = HealthMonitor::default();
+        let _sync = monitor.begin();
+        let mut states = Vec::new();
+        for _ in 0..=limits::STORE_STALLED.as_secs() {
+            tokio::time::advance(Duration::from_secs(1)).await;
+            drop(monitor.begin());
+            states.push(monitor.health());
+        }
+        assert!(matches!(states[..], [Health::Ok, _, Health::Slow { .. }, .., Health::Down { .. }]), "{states:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn errors_are_reported_only_while_they_recur() {
+        let errors = ErrorLog::default();
+        for number in 0..limits::STORE_ERRORS_MIN {
+            assert_eq!(errors.recurring(), None);
+            errors.record(&number);
+        }
+        assert_eq!(errors.recurring(), Some((limits::STORE_ERRORS_MIN - 1).to_string()));
+        tokio::time::advance(limits::STORE_ERRORS_WINDOW).await;
+        errors.record(&"a single error");
+        assert_eq!(errors.recurring(), None);
     }
 
     #[test]

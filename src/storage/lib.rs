@@ -50,7 +50,7 @@ use dynamomini_common::env::Env;
 use dynamomini_model::capacity::ResourceUsage;
 use dynamomini_model::types::{Bucket, ClusterName, Epoch, NodeName, Partitions};
 pub use embedded::loss::{accept_loss, has_lost_records};
-pub use embedded::{Embedded, EmbeddedOptions};
+pub use embedded::{Embedded, EmbeddedOptions, check_embedded_store};
 pub use epoch::EpochLineage;
 pub use error::{OpenError, StoreError, Warning};
 pub use files::{create_directory, read_file, remove_file, replace_file};
@@ -204,6 +204,8 @@ pub struct StoreSize {
     /// The size in bytes. The memory engine counts keys and values, the embedded engine counts its log including
     /// garbage, and the Redis engine reports the memory of the whole server.
     pub bytes: u64,
+    /// Like `bytes`, but the embedded engine counts all of its files, including spare files and key files.
+    pub footprint: u64,
 }
 
 /// The amounts by which a store is too large for its memory or its disk.
@@ -794,6 +796,11 @@ impl Engine {
     /// Returns the last observed health. This does no I/O.
     pub fn health(&self) -> Health {
         dispatch!(self, engine => engine.health())
+    }
+
+    /// Returns the latest error of the disk or of the connection to the server, while such errors keep occurring.
+    pub fn recurring_error(&self) -> Option<String> {
+        dispatch!(self, engine => engine.recurring_error())
     }
 
     /// Returns the ways in which the current configuration of the Redis server may lose data.

@@ -8,6 +8,12 @@ pub use dynamomini_common::limits::*;
 
 /// Average latency of storage calls above which the store is reported as slow.
 pub const STORE_SLOW: Duration = Duration::from_millis(250);
+/// Number of errors of a disk or a Redis connection from which they are reported, if they occur within [`STORE_ERRORS_WINDOW`].
+pub const STORE_ERRORS_MIN: usize = 3;
+/// Minimum interval at which the embedded engine measures its files, and checks that none was deleted.
+pub const STORE_INSPECTION_INTERVAL: Duration = Duration::from_secs(5);
+/// Time within which errors count as recurring.
+pub const STORE_ERRORS_WINDOW: Duration = Duration::from_secs(20);
 /// Interval of a storage engine's maintenance, such as retries and server checks. It is a multiple of the timer slot
 /// (see `Env::align_timer`), so that an idle process wakes up once rather than twice.
 pub const STORE_MAINTENANCE_INTERVAL: Duration = Duration::from_millis(16 * 64);

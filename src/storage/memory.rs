@@ -186,6 +186,14 @@ impl Memory {
         }
     }
 
+    pub(super) fn recurring_error(&self) -> Option<String> {
+        #[cfg(any(test, feature = "simulation"))]
+        if let Some(server) = &self.server {
+            return server.recurring_error();
+        }
+        None
+    }
+
     #[cfg_attr(not(any(test, feature = "simulation")), expect(unused_variables, reason = "nothing is persisted"))]
     pub(super) async fn close(self, clean: bool) -> Result<(), StoreError> {
         #[cfg(any(test, feature = "simulation"))]

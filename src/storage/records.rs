@@ -79,7 +79,7 @@ impl Records {
     /// Returns the number of records and the total size of their keys and values.
     pub(crate) fn size(&self) -> StoreSize {
         let system = self.records.range((Bucket::SYSTEM, Bytes::new())..).count() as u64;
-        StoreSize { keys: self.records.len() as u64, system, bytes: self.bytes }
+        StoreSize { keys: self.records.len() as u64, system, bytes: self.bytes, footprint: self.bytes }
     }
 
     fn put(&mut self, key: (Bucket, Bytes), record: Record) {

@@ -30,6 +30,10 @@ use crate::tls::{TlsError, TlsMaterial, server_name};
 use crate::trust::Trust;
 use crate::{accept, keepalive, limits};
 
+/// The reason why an IPv4 socket cannot reach an address.
+const NEEDS_IPV6: &str = "is an IPv6 address, but this process uses only IPv4; on a node, set listen.quic to \
+     \"[::]:7400\" and listen.gossip to \"[::]:7401\"";
+
 const LOG_TARGET: &str = "dynamomini::net::endpoint";
 
 /// Maximum time that a closing endpoint waits for its close frames to be delivered. Without this limit, a dead peer or
@@ -258,6 +262,9 @@ impl Endpoint {
         let connecting = match self.0.quic.connect_with(client, address, &server_name(expect.node())) {
             Ok(connecting) => connecting,
             Err(quinn::ConnectError::EndpointStopping) => return Err(NetError::Closed),
+            Err(quinn::ConnectError::InvalidRemoteAddress(_)) if address.is_ipv6() => {
+                return Err(NetError::not_sent(&label, format!("{address} {NEEDS_IPV6}")));
+            }
             Err(error) => return Err(NetError::not_sent(&label, error.to_string())),
         };
 

@@ -19,12 +19,18 @@ use rustls::pki_types::CertificateDer;
 use tokio::sync::Notify;
 
 use crate::identity;
-use crate::identity::KeyHash;
+use crate::identity::{Certificate, KeyHash};
 use crate::tls::{KeyUsage, TlsMaterial};
 
 /// Maximum interval between checks for expired certificates. The loop never sleeps longer than this, even if no
 /// certificate is about to expire, because the wall clock may jump.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// A certificate counts as expiring from this long before its end.
+const EXPIRING_WITHIN: Duration = Duration::from_secs(14 * 86_400);
+/// The time for which an expiring certificate is remembered after its holder has disconnected.
+const DEPARTED_RETENTION: Duration = Duration::from_secs(3_600);
+/// The maximum number of expiring certificates that are remembered, and that are reported.
+const EXPIRING_MAX: usize = 64;
 
 /// The reason why a certificate is not trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,6 +109,33 @@ struct TrustState {
     policy: Arc<Policy>,
     monitored: BTreeMap<u64, Monitored>,
     next_id: u64,
+    /// The expiring certificates whose holders have disconnected. A renewed certificate with the same key removes its entry.
+    departed: BTreeMap<KeyHash, Sighting>,
+}
+
+/// The latest use of a certificate chain.
+#[derive(Clone)]
+struct Sighting {
+    chain: Arc<PeerChain>,
+    expires_ms: u64,
+    at_ms: u64,
+}
+
+/// A peer whose certificate expires within two weeks.
+#[derive(Debug, Clone)]
+pub struct ExpiringPeer {
+    /// The peer's certificate, with the earliest expiry in its chain.
+    pub certificate: Certificate,
+    /// The latest time at which the peer was connected, in milliseconds since the Unix epoch.
+    pub last_seen_ms: u64,
+}
+
+impl Monitored {
+    /// Returns the use of the chain at `now_ms`, if the chain is expiring.
+    fn expiring_sighting(&self, now_ms: u64) -> Option<Sighting> {
+        let is_expiring = self.expires_ms.saturating_sub(now_ms) < millis(EXPIRING_WITHIN);
+        is_expiring.then(|| Sighting { chain: self.chain.clone(), expires_ms: self.expires_ms, at_ms: now_ms })
+    }
 }
 
 /// The inputs that decide whether a chain is trusted.
@@ -150,7 +183,7 @@ impl Trust {
     pub fn new(material: TlsMaterial, provider: Arc<CryptoProvider>, env: &Env) -> Arc<Self> {
         let policy = Arc::new(Policy { material: Arc::new(material), revoked_keys: Arc::default() });
         Arc::new(Self {
-            state: Mutex::new(TrustState { policy, monitored: BTreeMap::new(), next_id: 0 }),
+            state: Mutex::new(TrustState { policy, monitored: BTreeMap::new(), next_id: 0, departed: BTreeMap::new() }),
             revalidating: Mutex::default(),
             expires_soon: Notify::new(),
             changed: Notify::new(),
@@ -198,6 +231,9 @@ impl Trust {
                 // registered yet, so verify the chain again under the new policy.
                 continue;
             }
+            if state.departed.get(&key).is_some_and(|earlier| earlier.expires_ms < expires_ms) {
+                state.departed.remove(&key);
+            }
             let id = state.next_id;
             state.next_id += 1;
             state.monitored.insert(id, Monitored { chain, expires_ms, on_distrust: Box::new(on_distrust) });
@@ -206,6 +242,31 @@ impl Trust {
             }
             return Ok(Monitor { trust: self.clone(), id });
         }
+    }
+
+    /// Returns the peers with expiring certificates that are connected, or that were connected within the last hour.
+    pub fn expiring_peers(&self) -> Vec<ExpiringPeer> {
+        let now_ms = self.env.wall_ms();
+        let mut sightings = {
+            let state = self.state.lock();
+            let mut sightings = state.departed.clone();
+            sightings.retain(|key, sighting| {
+                now_ms.saturating_sub(sighting.at_ms) < millis(DEPARTED_RETENTION)
+                    && !state.policy.revoked_keys.contains(key)
+            });
+            for sighting in state.monitored.values().filter_map(|monitored| monitored.expiring_sighting(now_ms)) {
+                sightings.insert(sighting.chain.key, sighting);
+            }
+            Vec::from_iter(sightings.into_values())
+        };
+        sightings.sort_by_key(|sighting| sighting.expires_ms);
+
+        let describe = |sighting: &Sighting| {
+            let mut certificate = Certificate::parse(sighting.chain.certificates.first()?).ok()?;
+            certificate.not_after_ms = i64::try_from(sighting.expires_ms - 1_000).ok()?;
+            Some(ExpiringPeer { certificate, last_seen_ms: sighting.at_ms })
+        };
+        sightings.iter().take(EXPIRING_MAX).filter_map(describe).collect()
     }
 
     /// Checks whether the certificate of `material` is revoked, by the cluster or by the CRLs of `material`.
@@ -298,6 +359,24 @@ impl Trust {
     }
 }
 
+impl TrustState {
+    /// Remembers an expiring certificate whose holder has disconnected, unless the holder has renewed it.
+    fn remember(&mut self, sighting: Sighting) {
+        let key = sighting.chain.key;
+        let is_renewal = |other: &Monitored| other.chain.key == key && other.expires_ms > sighting.expires_ms;
+        // A client that reloads its certificate opens new connections before it closes the old ones.
+        if self.monitored.values().rev().take(EXPIRING_MAX).any(is_renewal) {
+            return;
+        }
+        self.departed.insert(key, sighting);
+        if self.departed.len() > EXPIRING_MAX
+            && let Some((&oldest, _)) = self.departed.iter().min_by_key(|(_, sighting)| sighting.at_ms)
+        {
+            self.departed.remove(&oldest);
+        }
+    }
+}
+
 impl Policy {
     /// Verifies a chain, and returns the earliest future time at which one of its certificates expires.
     fn verify(&self, chain: &PeerChain, provider: &Arc<CryptoProvider>, now_ms: u64) -> Result<u64, Distrust> {
@@ -325,7 +404,13 @@ impl Policy {
 
 impl Drop for Monitor {
     fn drop(&mut self) {
+        let now_ms = self.trust.env.wall_ms();
+        let mut state = self.trust.state.lock();
+        let monitored = state.monitored.remove(&self.id);
+        if let Some(sighting) = monitored.as_ref().and_then(|monitored| monitored.expiring_sighting(now_ms)) {
+            state.remember(sighting);
+        }
         // The callback is dropped after the lock is released, because it may own a connection.
-        let _monitored = self.trust.state.lock().monitored.remove(&self.id);
+        drop(state);
     }
 }

@@ -114,6 +114,10 @@ pub struct NodeDetails {
     /// The links to the peers that the node is connected to. This is an optional field too.
     #[serde(skip)]
     pub links: Vec<LinkReport>,
+    /// The certificates that administrators and clients have recently used although their renewal was overdue. This is
+    /// an optional field too.
+    #[serde(skip)]
+    pub client_certificates: Vec<CertificateExpiry>,
 }
 
 /// A node's measurements of its link to a peer. Loss is measured for the packets that the node sends.
@@ -216,7 +220,8 @@ pub struct NodeReport {
     pub files: Option<OpenFiles>,
     /// The settings that must be the same on all nodes, by name.
     pub settings: Vec<(String, String)>,
-    /// Local settings that the cluster's layout overrides.
+    /// Nodes of earlier releases list the replication factors of their configuration that the layout overrides. That is no
+    /// problem, so the list is now empty and ignored.
     #[serde(rename = "overruled")]
     pub overridden: Vec<String>,
     /// The certificates in the node's chain, up to and including the CA, that are overdue for renewal.
@@ -292,6 +297,8 @@ pub enum StorageAlert {
     NoMemoryLimit,
     /// The disk of the Redis server has little room for rewriting its append-only file.
     DiskLow,
+    /// The disk or the connection to the Redis server keeps returning errors.
+    RecurringErrors,
 }
 
 impl StorageAlert {
@@ -302,7 +309,14 @@ impl StorageAlert {
 
     /// Splits a description into its alert and evidence. Returns `None` if it is not an alert.
     pub fn decode(description: &str) -> Option<(Self, &str)> {
-        let alerts = [Self::MemoryLow, Self::OutOfMemory, Self::RecordsLost, Self::NoMemoryLimit, Self::DiskLow];
+        let alerts = [
+            Self::MemoryLow,
+            Self::OutOfMemory,
+            Self::RecordsLost,
+            Self::NoMemoryLimit,
+            Self::DiskLow,
+            Self::RecurringErrors,
+        ];
         alerts.into_iter().find_map(|alert| Some((alert, description.strip_prefix(alert.prefix())?)))
     }
 
@@ -313,6 +327,7 @@ impl StorageAlert {
             Self::RecordsLost => "lost records: ",
             Self::NoMemoryLimit => "no memory limit: ",
             Self::DiskLow => "low disk space: ",
+            Self::RecurringErrors => "recurring errors: ",
         }
     }
 }

@@ -60,6 +60,7 @@ const BUNDLE_OUTPUT_MAX: u16 = 51;
 const SUBMISSION_KNOWN_VALUES: u16 = 52;
 const DETAILS_LINKS: u16 = 53;
 const KEY_REDIS_ARGUMENTS: u16 = 54;
+const DETAILS_CLIENT_CERTIFICATES: u16 = 55;
 
 /// An optional field with a value other than its default.
 #[derive(Debug, Serialize, Deserialize)]
@@ -219,6 +220,7 @@ impl Message for Reply {
                 fields.field(DETAILS_MEMORY_LASTS, 0, &mut details.memory_lasts_ms)?;
                 fields.field(DETAILS_CACHE_KEYS, 0, &mut details.cache_keys_in_shortage)?;
                 fields.field(DETAILS_LINKS, 0, &mut details.links)?;
+                fields.field(DETAILS_CLIENT_CERTIFICATES, 0, &mut details.client_certificates)?;
                 fields.field(DETAILS_HELD_JOINS, 0, &mut details.held_joins)?;
                 fields.field(DETAILS_TIGHT_QUOTAS, 0, &mut details.tight_quotas)
             }

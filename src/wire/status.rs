@@ -93,7 +93,7 @@ pub struct LayoutStatus {
     pub version: u64,
     /// The ownership change in progress, if any.
     pub change: Option<ChangeStatus>,
-    /// The namespaces for which the layout overrides the replication factor in the node's configuration.
+    /// Always empty. Before 0.5.0, it had a warning for each replication factor that was changed at run time.
     pub overruled: Vec<String>,
 }
 

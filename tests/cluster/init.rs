@@ -80,6 +80,31 @@ async fn added_host_inherits_the_settings() {
 }
 
 #[tokio::test]
+async fn replacement_takes_the_place_of_the_lost_node() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    fails(dir, "init --replace n2 db4.test", "has no cluster").await;
+    succeeds(dir, "init --listen-admin 0.0.0.0:9100 --site eu --zone a,b,c db1.test db2.test db3.test").await;
+    fails(dir, "init --replace n7 db4.test", "lists no node n7").await;
+    fails(dir, "init --replace n2 db2.test", "install the files of n2 there again").await;
+    fails(dir, "init --replace n2 db3.test", "already has the host").await;
+    fails(dir, "init --replace n2 db4.test db5.test", "one new host").await;
+
+    // The second lost node is not a founding member.
+    for (lost, new) in [(2, 4), (4, 5)] {
+        let printed = succeeds(dir, &format!("init --replace n{lost} db{new}.test")).await;
+        assert!(printed.contains(&format!("cluster replace n{lost} n{new} --wait")), "{printed}");
+        let node = config(dir, &format!("n{new}"));
+        assert_eq!((node.zone.as_str(), node.auto_join, node.seeds.len()), ("eu/b", false, 2));
+        assert_eq!(node.listen.admin.to_string(), "0.0.0.0:9100");
+        for file in ["hosts", "client.toml"] {
+            let text = fs::read_to_string(dir.join("cluster").join(file)).unwrap();
+            assert!(text.contains(&format!("db{new}.test")) && !text.contains(&format!("db{lost}.test")), "{text}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn secrets_stay_private() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
@@ -112,6 +137,8 @@ async fn mistakes_write_nothing() {
         ("init 127.0.0.1", "dynamomini dev"),
         ("init a b c --zone x,y", "one name for each host"),
         ("init a --redis-port 7402", "status page"),
+        ("init a --listen-admin 0.0.0.0:6379", "status page"),
+        ("init a --listen-admin 10.0.0.1:7402", "applies to all hosts"),
         ("init --sentinel a.test b.test c.test", "looks like a host"),
         ("init --sentinel 10.0.0.1 10.0.0.2", "looks like a host"),
     ] {

@@ -56,6 +56,7 @@ mod quotas;
 mod recovery;
 mod redis_clients;
 mod rejections;
+mod remedies;
 mod renewal;
 mod replication_factor;
 mod resp;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use dynamomini::client::PutOptions;
+use dynamomini::doctor::{Finding, Kind};
 use dynamomini::model::hash::ClusterHash;
 use dynamomini::placement::layout::Change;
 use dynamomini::storage::Durability;
@@ -123,6 +124,51 @@ fn member_returns_after_crash_pause_or_partition() {
                 _ => cluster.isolate(absent, false),
             }
             assert_returns(&cluster, absent).await;
+        });
+    }
+}
+
+/// The witness is the only other owner that runs, and the member needs it again after its restart.
+#[test]
+fn member_restarts_while_it_catches_up_from_a_witness() {
+    simulate(15, 0.0, |simulation| async move {
+        let mut cluster =
+            start_filled(simulation, Setup { durability: Some(Durability::EveryBatch), ..setup(3) }).await;
+        cluster.crash(3);
+        delete_and_collect(&cluster, &[1, 2]).await;
+        cluster.crash(2);
+        cluster.restart_node(3).await;
+
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        while cluster.node(1).local().view().catalog().out_of_date.is_some() {
+            assert!(Instant::now() < deadline, "the member was not readmitted");
+            sleep(Duration::from_millis(1)).await;
+        }
+        assert!(cluster.node(3).observer().is_catching_up());
+        cluster.crash(3);
+        cluster.restart_node(3).await;
+
+        wait_until("the member has caught up", async || cluster.is_ready(3)).await;
+        assert_each(&cluster, 3, "GET $keydeleted", &Reply::Nil).await;
+        assert_each(&cluster, 3, "GET $keykept", &Reply::bulk("value")).await;
+    });
+}
+
+/// `doctor` advises to remove a member that is permanently lost, first for its tombstones and then for its absence.
+#[test]
+fn removal_clears_the_findings_about_a_lost_member() {
+    for (kind, out_of_date_after) in [(Kind::TombstonesBlocked, None), (Kind::MemberOutOfDate, Some(GRACE))] {
+        simulate(16, 0.0, move |simulation| async move {
+            let mut cluster = start_filled(simulation, Setup { out_of_date_after, ..setup(4) }).await;
+            cluster.crash(4);
+            sleep(GRACE / 2).await;
+            assert_each(&cluster, 1, "DEL $keydeleted", &Reply::Integer(1)).await;
+
+            let findings = async || cluster.node(1).observer().examination().await.diagnosis.findings.clone();
+            let advises_removal = |finding: &Finding| finding.kind == kind && finding.remedy.contains("cluster remove");
+            wait_until("doctor advises the removal", async || findings().await.iter().any(advises_removal)).await;
+            cluster.change_layout_safely(1, Change::Remove { name: node(4) }).await.unwrap();
+            wait_until("all findings have cleared", async || findings().await.is_empty()).await;
         });
     }
 }

@@ -44,7 +44,6 @@ mod forwarding;
 mod gc;
 mod gossip;
 mod hints;
-mod histories;
 mod jobs;
 mod kv;
 mod library;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::anyhow;
+use anyhow::{anyhow, bail};
 use dynamomini_client::{Client, ClientError};
 use dynamomini_model::types::Namespace;
 use dynamomini_placement::layout::{Change, Layout};
@@ -26,13 +26,17 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// because concurrent proposals preempt each other, which is slow on busy machines.
 const CONSENSUS_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The error for a change that no majority can agree on.
+const NO_MAJORITY: &str = "a change needs a majority of the members, even with --force; start more of them, or see \
+     --without-majority if they are permanently lost";
+
 /// Prints the plan for a change without applying it.
 pub(super) fn plan(context: &Context, command: ChangeCommand<PlanFlags>) -> anyhow::Result<()> {
     let (request, PlanFlags { connect }) = command.split();
     connect.run(context, async |client, config| {
         let (snapshot, _, plan) = build_plan(client, config.timeout, &request).await?;
         context.output.print(&plan_output::object(&plan, &snapshot), |_| plan_output::text(&plan, &snapshot))?;
-        reject_if_unsafe(&plan, context)
+        reject_if_unsafe(&plan, &snapshot, context)
     })
 }
 
@@ -122,7 +126,10 @@ impl StartedChange {
                 let object = json!({"plan": plan_output::object(&plan, &snapshot), "refused": plan.dangers});
                 context.output.print(&object, |_| String::new())?;
             }
-            reject_if_unsafe(&plan, context)?;
+            reject_if_unsafe(&plan, &snapshot, context)?;
+        }
+        if force_level == SafetyOverride::Danger && !snapshot.has_majority() {
+            bail!("{NO_MAJORITY}");
         }
         confirm::prompt(yes)?;
         let layout = submit(client, &change, force_level).await?;
@@ -203,10 +210,11 @@ async fn build_plan(
 }
 
 /// Fails if the plan is unsafe. The caller has printed the plan, which lists the reasons.
-fn reject_if_unsafe(plan: &Plan, context: &Context) -> anyhow::Result<()> {
+fn reject_if_unsafe(plan: &Plan, snapshot: &ClusterSnapshot, context: &Context) -> anyhow::Result<()> {
     match plan.dangers.as_slice() {
         [] => Ok(()),
         _ if context.output.is_json() => Err(AlreadyReported.into()),
+        _ if !snapshot.has_majority() => Err(anyhow!(NO_MAJORITY)),
         _ => Err(anyhow!("the change is unsafe for the reasons in the plan; use --force to apply it anyway")),
     }
 }

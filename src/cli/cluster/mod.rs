@@ -6,6 +6,7 @@ mod change;
 mod command;
 mod keys;
 mod plan_output;
+mod safe_to_stop;
 mod show;
 mod snapshot;
 mod wait;
@@ -28,6 +29,7 @@ without a quorum, or if the data would not fit in the memory or on the disk of a
 
 Examples:
   dynamomini cluster show
+  dynamomini cluster safe-to-stop n2
   dynamomini cluster plan leave n2
   dynamomini cluster leave n2 --wait
   dynamomini cluster replace n2 n5 --yes --wait --within 10m
@@ -79,6 +81,8 @@ The exit status is 1 if the plan shows that the change is unsafe. Applying such 
     },
     #[command(flatten)]
     Change(command::ChangeCommand<command::ApplyFlags>),
+    /// Check whether members can be stopped without making any key unavailable, or wait until they can.
+    SafeToStop(safe_to_stop::Args),
     /// List and rotate the keys that encrypt gossip datagrams.
     Keys(keys::Keys),
 }
@@ -89,6 +93,7 @@ impl Args {
             Command::Show { connect } => show::run(context, connect),
             Command::Plan { change } => change::plan(context, change),
             Command::Change(change) => change::run(context, change),
+            Command::SafeToStop(args) => args.run(context),
             Command::Keys(keys) => keys.run(context),
         }
     }

@@ -57,6 +57,16 @@ impl ClusterSnapshot {
         Ok(Self { view, observations, rate_is_measured: measured.is_some(), members })
     }
 
+    /// Checks whether a majority of the voters has responded, or is alive according to gossip.
+    pub(super) fn has_majority(&self) -> bool {
+        let is_alive = |name: &NodeName| {
+            self.observations.alive.contains(name)
+                || self.members.iter().any(|member| member.name == *name && member.state == MemberState::Alive)
+        };
+        let layout = self.view.layout();
+        2 * layout.voters().filter(|name| is_alive(name)).count() > layout.voters().count()
+    }
+
     /// Builds the layout change for a request. For a new node, the address and the default zone and weight are those
     /// that the node announces through gossip.
     pub(super) fn change(&self, request: &ChangeRequest) -> anyhow::Result<Change> {

@@ -104,7 +104,8 @@ pub(super) async fn survey_layout(client: &Client) -> anyhow::Result<LayoutSurve
         obstacles.extend(sources.iter().cloned());
         absences.extend(sources);
     }
-    let confirmed = layout.version == 0 || responses().all(|status| status.report.confirmed >= layout.version);
+    // The cached view proves nothing if no member has responded.
+    let confirmed = responses().next().is_some() && responses().all(|status| status.report.confirmed >= layout.version);
     Ok(LayoutSurvey { confirmed, obstacles: obstacles.into_iter().collect(), absences, layout, responses: results })
 }
 

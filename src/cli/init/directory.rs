@@ -1,5 +1,5 @@
-//! Reads and writes the directory of a cluster. The list of hosts and the founding tokens are appended to, and every other
-//! file is written once.
+//! Reads and writes the directory of a cluster. The list of hosts and the founding tokens are appended to, and a replacement
+//! edits that list and the client configuration. Every other file is written once.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{ErrorKind, Write};
@@ -9,6 +9,7 @@ use std::path::Path;
 use anyhow::{Context as _, anyhow, bail};
 use dynamomini_common::env::Env;
 use dynamomini_common::text;
+use dynamomini_model::types::NodeName;
 use dynamomini_storage::create_directory;
 use dynamomini_transport::certs::authority::{Algorithm, CA_CERT};
 use dynamomini_transport::certs::{Authority, Subject, store};
@@ -17,7 +18,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::init::node_config;
 use crate::init::node_config::{FOUNDING_TOKEN, REDIS_DIR, REDIS_SOCKET, USERS};
-use crate::init::plan::{ExistingCluster, HostEntry, NewNode, Plan, Storage};
+use crate::init::plan::{ExistingCluster, HostEntry, LostNode, NewNode, Plan, Storage};
 use crate::{limits, provision};
 
 /// The administrator's client configuration.
@@ -66,6 +67,31 @@ pub(super) fn read(dir: &Path) -> anyhow::Result<Option<ExistingCluster>> {
     Ok(Some(ExistingCluster { settings, hosts, last_number }))
 }
 
+/// Reads the host, zone and site of a node that is to be replaced.
+pub(super) fn read_lost_node(dir: &Path, cluster: &ExistingCluster, name: &NodeName) -> anyhow::Result<LostNode> {
+    let Some(entry) = cluster.hosts.iter().find(|entry| entry.name == *name) else {
+        bail!("{} lists no node {name}", dir.join(HOSTS).display());
+    };
+    let path = dir.join(name.as_str()).join("node.toml");
+    let corrupt = || format!("{} is corrupt", path.display());
+    let config: toml::Table = read_text(&path)?.parse().with_context(corrupt)?;
+
+    // A founding member has its location in the member list.
+    let members = config.get("members").and_then(toml::Value::as_array).into_iter().flatten();
+    let mut tables = config.get("node").into_iter().chain(members);
+    let has_location = |table: &&toml::Value| {
+        table.get("name").and_then(toml::Value::as_str) == Some(name.as_str())
+            && (table.get("zone").is_some() || table.get("site").is_some())
+    };
+    let location = tables.find(has_location);
+    let text = |key: &str| location?.get(key)?.as_str();
+    Ok(LostNode {
+        entry: entry.clone(),
+        zone: text("zone").map(str::parse).transpose().with_context(corrupt)?,
+        site: text("site").map(str::parse).transpose().with_context(corrupt)?,
+    })
+}
+
 fn read_text(path: &Path) -> anyhow::Result<String> {
     text::read_file(path, limits::CONFIG_FILE_MAX).with_context(|| format!("failed to read {}", path.display()))
 }
@@ -102,6 +128,10 @@ pub(super) fn write(env: &Env, dir: &Path, plan: &Plan) -> anyhow::Result<()> {
     let hosts = plan.nodes.iter().map(|NewNode { name, host, .. }| format!("{name} {host} ssh={host}"));
     append_lines(&dir.join(HOSTS), hosts)?;
 
+    if let (Some(lost), [node]) = (&plan.replaced, &plan.nodes[..]) {
+        forget_host(dir, lost, node)?;
+    }
+
     // This directory keeps its tokens when the hosts get copies. If a founder is installed again, it asks the new hosts.
     for entry in &plan.existing {
         let token = dir.join(entry.name.as_str()).join(FOUNDING_TOKEN);
@@ -114,6 +144,18 @@ pub(super) fn write(env: &Env, dir: &Path, plan: &Plan) -> anyhow::Result<()> {
         store::write_public(&dir.join(SETTINGS), &serde_json::to_string_pretty(&plan.settings)?, false)?;
     }
     Ok(())
+}
+
+/// Removes a lost host from the list of hosts, and lets the administrator's client use its replacement. The directory of
+/// the lost node stays, so that its name is not used again.
+fn forget_host(dir: &Path, lost: &HostEntry, replacement: &NewNode) -> anyhow::Result<()> {
+    let hosts = read_text(&dir.join(HOSTS))?;
+    let kept = hosts.split_inclusive('\n').filter(|line| line.split_whitespace().next() != Some(lost.name.as_str()));
+    store::write_public(&dir.join(HOSTS), &kept.collect::<String>(), true)?;
+
+    let [old, new] = [&lost.host, &replacement.host].map(|host| provision::toml_string(host.quic()));
+    let client_config = read_text(&dir.join(CLIENT_CONFIG))?.replace(&old, &new);
+    Ok(store::write_public(&dir.join(CLIENT_CONFIG), &client_config, true)?)
 }
 
 fn write_shared_files(env: &Env, dir: &Path, plan: &Plan) -> anyhow::Result<()> {

@@ -27,12 +27,13 @@ pub(crate) struct Args {
 }
 
 const HELP: &str = "The command writes a certificate authority (CA), an administrator's client configuration, a Redis \
-password, and one directory for each host. It then prints the commands that install and start the nodes. It overwrites \
-nothing. Keep DIR: it is needed to add hosts and to renew certificates.
+password, and one directory for each host. It then prints the commands that install and start the nodes. Keep DIR: it is \
+needed to add or replace hosts and to renew certificates.
 
 Examples:
   dynamomini init --name shop db1.example.org db2.example.org db3.example.org
   dynamomini init db4.example.org
+  dynamomini init --replace n2 db5.example.org
   dynamomini init --dir queues --atomic --sentinel mymaster 10.0.0.1 10.0.0.2 10.0.0.3
   dynamomini init --dir racks --storage redis --zone a,b,c db1 db2 db3";
 
@@ -43,7 +44,16 @@ impl Args {
         let is_ambiguous = text.is_empty() || text.starts_with('-') || text.contains(':');
         let dir = if is_ambiguous { PathBuf::from(".").join(&self.dir) } else { self.dir };
 
-        let plan = Plan::new(&self.options, directory::read(&dir)?)?;
+        let plan = match (directory::read(&dir)?, &self.options.replace) {
+            (existing, None) => Plan::new(&self.options, existing)?,
+            (Some(cluster), Some(name)) => {
+                let lost = directory::read_lost_node(&dir, &cluster, name)?;
+                Plan::replacing(&self.options, cluster, lost)?
+            }
+            (None, Some(_)) => {
+                anyhow::bail!("{} has no cluster; name the cluster's directory with --dir", dir.display())
+            }
+        };
         directory::write(&context.env, &dir, &plan)?;
         context.output.print(&Summary::new(&dir, &plan), Summary::to_string)
     }

@@ -25,6 +25,13 @@ pub(super) fn text(plan: &Plan, node: &NewNode) -> String {
         let seeds: Vec<String> = plan.existing.iter().take(limits::SEEDS_MAX).map(|entry| entry.host.quic()).collect();
         text += &format!("# The node joins through any of these nodes.\nseeds = {}\n", toml::Value::from(seeds));
     }
+    if let Some(lost) = &plan.replaced {
+        text += &format!(
+            "# The node owns no data until `dynamomini cluster replace` gives it the place of {}.\n",
+            lost.name
+        );
+        text += "join = \"approve\"\n";
+    }
 
     text += &format!("\n[node]\nname = {}\ndata_dir = \"/var/lib/dynamomini\"\n", toml_string(&node.name));
     if !plan.is_new_cluster() {
@@ -51,6 +58,10 @@ fn listeners(settings: &SharedSettings) -> String {
     let mut text = "\n[listen]\n".to_owned();
     if settings.ipv6 {
         text += "quic = \"[::]:7400\"\ngossip = \"[::]:7401\"\n";
+    }
+    if let Some(address) = settings.listen_admin {
+        text +=
+            &format!("# Metrics, health checks and the status page, without authentication.\nadmin = \"{address}\"\n");
     }
     let wildcard = if settings.ipv6 { "[::]" } else { "0.0.0.0" };
     text += &format!("# Redis clients connect with TLS.\nredis = \"{wildcard}:{}\"\n", settings.redis_port);

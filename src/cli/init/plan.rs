@@ -1,6 +1,6 @@
 //! Combines the arguments with the existing cluster, and decides which nodes to create.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use dynamomini_config::settings::{sentinel_name, zone_in_site};
 use dynamomini_model::types::{ClusterName, Invalid, Namespace, NodeName, Site, Zone};
@@ -47,6 +47,13 @@ pub(super) struct Options {
     /// Listen on IPv6 as well as IPv4. This is implied if a host is an IPv6 address.
     #[arg(long)]
     ipv6: bool,
+    /// The address at which each node serves metrics, health checks and the status page, without authentication.
+    /// Defaults to 127.0.0.1:7402. Pass 0.0.0.0:7402 if Prometheus runs on another host.
+    #[arg(long, value_name = "ADDRESS")]
+    listen_admin: Option<SocketAddr>,
+    /// Let the new host take the place of this lost node, including its zone and site.
+    #[arg(long, value_name = "NODE", conflicts_with_all = ["zone", "site"])]
+    pub(super) replace: Option<NodeName>,
 }
 
 fn parse_zone(text: &str) -> Result<Zone, String> {
@@ -73,12 +80,14 @@ pub(super) struct SharedSettings {
     pub(super) storage: Storage,
     pub(super) redis_port: u16,
     pub(super) ipv6: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) listen_admin: Option<SocketAddr>,
     has_zones: bool,
     has_sites: bool,
 }
 
 /// A node and its host.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct HostEntry {
     pub(super) name: NodeName,
     pub(super) host: Host,
@@ -91,6 +100,14 @@ pub(super) struct ExistingCluster {
     pub(super) hosts: Vec<HostEntry>,
     /// The highest number in the name of any node, including nodes that are no longer listed.
     pub(super) last_number: u32,
+}
+
+/// A node whose host is lost.
+#[derive(Debug)]
+pub(super) struct LostNode {
+    pub(super) entry: HostEntry,
+    pub(super) zone: Option<Zone>,
+    pub(super) site: Option<Site>,
 }
 
 /// A node to create.
@@ -110,6 +127,8 @@ pub(super) struct Plan {
     pub(super) existing: Vec<HostEntry>,
     /// The nodes to create. The list is never empty.
     pub(super) nodes: Vec<NewNode>,
+    /// The node that the only new node replaces. It is not among `existing`.
+    pub(super) replaced: Option<HostEntry>,
 }
 
 impl Plan {
@@ -118,6 +137,7 @@ impl Plan {
         let cluster = match existing {
             Some(cluster) => {
                 options.check_matches(&cluster.settings)?;
+                options.check_locations(&cluster.settings)?;
                 cluster
             }
             None => ExistingCluster { settings: options.settings()?, hosts: Vec::new(), last_number: 0 },
@@ -145,9 +165,35 @@ impl Plan {
             return Err(Usage(format!("a cluster has at most {} hosts", limits::MEMBERS_MAX)).into());
         }
 
-        let plan = Self { settings: cluster.settings, existing: cluster.hosts, nodes };
+        let plan = Self { settings: cluster.settings, existing: cluster.hosts, nodes, replaced: None };
         plan.check_sites()?;
         Ok(plan)
+    }
+
+    /// Plans the node that takes the place of a lost one.
+    pub(super) fn replacing(options: &Options, mut cluster: ExistingCluster, lost: LostNode) -> anyhow::Result<Self> {
+        options.check()?;
+        options.check_matches(&cluster.settings)?;
+        let old = &lost.entry.name;
+        let [host] = &options.hosts[..] else { return Err(Usage("--replace takes one new host".to_owned()).into()) };
+        if lost.entry.host == *host {
+            anyhow::bail!(
+                "{host} is the host of {old}; install the files of {old} there again, and the node catches up"
+            );
+        }
+        if cluster.hosts.iter().any(|entry| entry.host == *host) {
+            anyhow::bail!("the cluster already has the host {host}; name a new host");
+        }
+        cluster.hosts.retain(|entry| entry.name != *old);
+        if cluster.hosts.is_empty() {
+            anyhow::bail!(
+                "{old} is the only node, so a new node could copy no data; create a cluster and restore a backup"
+            );
+        }
+
+        let name = NodeName::new(format!("n{}", u64::from(cluster.last_number) + 1))?;
+        let node = NewNode { name, host: host.clone(), zone: lost.zone, site: lost.site };
+        Ok(Self { settings: cluster.settings, existing: cluster.hosts, nodes: vec![node], replaced: Some(lost.entry) })
     }
 
     pub(super) fn is_new_cluster(&self) -> bool {
@@ -198,8 +244,11 @@ impl Options {
         {
             return Err(Usage(format!("{name} looks like a host; --sentinel takes a master name, such as mymaster")));
         }
-        if self.redis_port == Some(ADMIN_PORT) {
-            return Err(Usage(format!("--redis-port {ADMIN_PORT} is the port of the status page; choose another")));
+        if let Some(address) = self.listen_admin
+            && !(address.ip().is_unspecified() || address.ip().is_loopback())
+        {
+            let port = address.port();
+            return Err(Usage(format!("--listen-admin applies to all hosts; use 0.0.0.0:{port} or [::]:{port}")));
         }
         Ok(())
     }
@@ -209,15 +258,22 @@ impl Options {
     }
 
     /// Returns the settings of a new cluster.
-    fn settings(&self) -> Result<SharedSettings, Invalid> {
+    fn settings(&self) -> anyhow::Result<SharedSettings> {
         let storage = self.storage.unwrap_or(Storage::Embedded);
         let default_port = if storage == Storage::Redis { ALTERNATE_REDIS_PORT } else { REDIS_PORT };
+        let redis_port = self.redis_port.unwrap_or(default_port);
+        if redis_port == self.listen_admin.map_or(ADMIN_PORT, |address| address.port()) {
+            return Err(
+                Usage(format!("--redis-port {redis_port} is the port of the status page; choose another")).into()
+            );
+        }
         Ok(SharedSettings {
             name: self.name.clone().map_or_else(|| "dynamomini".parse(), Ok)?,
             atomic: self.atomic,
             sentinel: self.sentinel.clone(),
             storage,
-            redis_port: self.redis_port.unwrap_or(default_port),
+            redis_port,
+            listen_admin: self.listen_admin,
             ipv6: self.needs_ipv6(),
             has_zones: !self.zone.is_empty(),
             has_sites: !self.site.is_empty(),
@@ -234,6 +290,7 @@ impl Options {
             ("--storage", self.storage.is_some_and(|given| given != settings.storage)),
             ("--redis-port", self.redis_port.is_some_and(|given| given != settings.redis_port)),
             ("--ipv6", self.needs_ipv6() && !settings.ipv6),
+            ("--listen-admin", self.listen_admin.is_some() && self.listen_admin != settings.listen_admin),
             // The only node of a second zone would get a replica of every key.
             ("--zone", !self.zone.is_empty() && !settings.has_zones),
         ] {
@@ -244,6 +301,12 @@ impl Options {
                 )));
             }
         }
+        Ok(())
+    }
+
+    /// Checks that the new hosts have zones and sites if the existing ones do.
+    fn check_locations(&self, settings: &SharedSettings) -> Result<(), Usage> {
+        let name = &settings.name;
         if settings.has_zones && self.zone.is_empty() {
             return Err(Usage(format!("cluster {name} has zones; give the zone of each new host with --zone")));
         }

@@ -24,7 +24,7 @@ pub(super) struct Summary {
     redis_user: &'static str,
     redis_password_file: String,
     nodes: Vec<NodeSummary>,
-    /// The commands that check the running cluster.
+    /// The commands that complete a replacement, and those that check the running cluster.
     connect: Vec<String>,
     notes: Vec<String>,
 }
@@ -50,7 +50,12 @@ impl Summary {
             NodeSummary { id: name.to_string(), host: host.to_string(), dir, commands }
         };
 
-        let mut connect = vec![format!("{} doctor --config {}", program::name(), shell_quote(path(CLIENT_CONFIG)))];
+        let (program, config) = (program::name(), shell_quote(path(CLIENT_CONFIG)));
+        let mut connect = Vec::new();
+        if let (Some(lost), [node]) = (&plan.replaced, &plan.nodes[..]) {
+            connect.push(format!("{program} cluster replace {} {} --wait --config {config}", lost.name, node.name));
+        }
+        connect.push(format!("{program} doctor --config {config}"));
         if let Some(node) = plan.nodes.first() {
             connect.push(format!(
                 "REDISCLI_AUTH=$(cat {}) redis-cli -h {} -p {} --tls --cacert {} ping",
@@ -75,7 +80,7 @@ impl Summary {
                 notes.push(format!("Sentinel clients use the master name {name}."));
             }
             if !settings.atomic {
-                notes.push("To replace a standalone Redis, create the cluster with --atomic instead.".to_owned());
+                notes.push("For job queues, scripts or transactions on several keys, create the cluster with --atomic instead.".to_owned());
             }
         }
 

@@ -30,10 +30,22 @@ impl KeysError {
 /// # Errors
 /// [`KeysError`] if the file cannot be read or created, or is malformed.
 pub fn load_or_create(data_dir: &Path, env: &Env) -> Result<EndpointKeys, KeysError> {
+    if let Some(keys) = load(data_dir)? {
+        return Ok(keys);
+    }
+    let path = data_dir.join(FILE);
+    create(&path, env).map_err(|error| KeysError { path, error })
+}
+
+/// Loads the keys from the data directory, if it has any.
+///
+/// # Errors
+/// [`KeysError`] if the file cannot be read, or is malformed.
+pub fn load(data_dir: &Path) -> Result<Option<EndpointKeys>, KeysError> {
     let path = data_dir.join(FILE);
     let keys = match fs::read(&path) {
-        Ok(bytes) => decode(&bytes),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => create(&path, env),
+        Ok(bytes) => decode(&bytes).map(Some),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     };
     keys.map_err(|error| KeysError { path, error })

@@ -393,7 +393,7 @@ impl Peers {
         &self.call_recorder
     }
 
-    /// Describes each peer for the status report.
+    /// Describes the members of the layout and all other connected peers, for the status report.
     pub fn status(&self, view: &ClusterView) -> Vec<PeerStatus> {
         let table = self.table();
         let describe = |(id, peer): (&NodeId, &Arc<Peer>)| {
@@ -411,7 +411,9 @@ impl Peers {
             let name = table.addresses.get(id).map_or_else(|| view.name_of(*id), |(name, _)| name.clone());
             PeerStatus { name, quic, state, rtt_us }
         };
-        table.peers.iter().map(describe).collect()
+        // Gossip remembers a node that was removed, but that node is not expected to respond.
+        let is_expected = |(id, peer): &(&NodeId, &Arc<Peer>)| view.members().contains_key(id) || peer.is_up();
+        table.peers.iter().filter(is_expected).map(describe).collect()
     }
 
     /// Returns the measurements of the links that are up.

@@ -55,6 +55,12 @@ impl Views {
         self.latest.read().clone()
     }
 
+    /// Returns the number of members in the current view.
+    #[inline]
+    pub fn member_count(&self) -> usize {
+        self.latest.read().members().len()
+    }
+
     /// Returns the current catalog.
     pub fn catalog(&self) -> Arc<Catalog> {
         self.latest.read().catalog().clone()
@@ -123,11 +129,6 @@ impl Views {
         let current = self.latest();
         let Some(next) = derive(&current)?.map(Arc::new) else { return Ok(false) };
 
-        let old_warnings = override_warnings(&current);
-        for warning in override_warnings(&next).into_iter().filter(|warning| !old_warnings.contains(warning)) {
-            tracing::warn!("{warning}");
-        }
-
         self.peers.reconcile(&next);
         (self.listener)(&next);
         if next.catalog().version != current.catalog().version {
@@ -192,17 +193,6 @@ impl Views {
             false
         })
     }
-}
-
-/// Returns a warning for each namespace whose configured replication factor is overridden by the layout.
-pub fn override_warnings(view: &ClusterView) -> Vec<String> {
-    let warning = |(namespace, configured, n)| {
-        format!(
-            "the configuration sets namespaces.{namespace}.n = {configured}, but the cluster uses {n}; update the \
-             configuration to match"
-        )
-    };
-    view.overruled().map(warning).collect()
 }
 
 /// Returns the namespace settings that all nodes must agree on.

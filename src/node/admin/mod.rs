@@ -14,5 +14,5 @@ mod state;
 pub use listener::{Admin, AdminError};
 pub use process::{disk, read_system_value, usage};
 pub use render::text;
-pub use report::{health, hints_for, report, sync};
+pub use report::{health, hints_for, report, stop_verdict, sync};
 pub use state::AdminState;

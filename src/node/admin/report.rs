@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dynamomini_common::meter::Distribution;
-use dynamomini_doctor::{Availability, Diagnosis, Finding};
+use dynamomini_doctor::{Availability, Diagnosis, Finding, StopVerdict};
 use dynamomini_wire::hints::HintsFor;
 use dynamomini_wire::status::{LayoutStatus, NodeStatus};
 use dynamomini_wire::sync::SyncStatus;
@@ -68,6 +68,15 @@ pub fn health(diagnosis: &Diagnosis) -> Value {
         "findings": findings(&diagnosis.findings),
         "accepted": findings(&diagnosis.accepted),
         "availability": diagnosis.availability.iter().map(availability).collect::<Vec<_>>(),
+    })
+}
+
+/// Converts a verdict to a JSON object, shared by `/health/safe-to-stop` and `dynamomini cluster safe-to-stop --json`.
+pub fn stop_verdict(verdict: &StopVerdict) -> Value {
+    json!({
+        "safe": *verdict == StopVerdict::Safe,
+        "permanent": matches!(verdict, StopVerdict::Never(_)),
+        "reasons": verdict.reasons(),
     })
 }
 

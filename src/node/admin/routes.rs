@@ -1,11 +1,12 @@
 //! Routes admin HTTP requests and builds the responses.
 
+use dynamomini_doctor::StopVerdict;
 use hyper::header::HeaderValue;
 use hyper::{HeaderMap, Method, Response, StatusCode, header};
 use serde_json::{Value, json};
 
 use crate::Observer;
-use crate::admin::report::{health, report};
+use crate::admin::report::{health, report, stop_verdict};
 use crate::admin::state::AdminState;
 use crate::admin::{overview, render};
 
@@ -18,6 +19,8 @@ const INDEX: &str = "\
 /health/ready  200 if the node is ready, or 503 with the reasons
 /health/ready/NAMESPACE
                the same, but 200 only if the node can serve all requests of that namespace
+/health/safe-to-stop
+               200 if stopping this node leaves all keys available, 503 if not yet, or 409 if it never would
 /status        this node's status, as JSON
 /log           the current log filters (to change them: dynamomini log-level)
 ";
@@ -63,7 +66,7 @@ pub(crate) async fn handle(method: &Method, path: &str, accepts_html: bool, stat
         ("/page.js", _) => page(SCRIPT, include_str!("page/page.js")),
         ("/health/live", _) => json_response(StatusCode::OK, &json!({"live": true})),
         ("/health/ready", node) => ready(&node.map_or_else(|| state.startup_status(), Observer::not_ready_reasons)),
-        ("/cluster" | "/health" | "/metrics" | "/status" | "/log", None) => {
+        ("/cluster" | "/health" | "/health/safe-to-stop" | "/metrics" | "/status" | "/log", None) => {
             response(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{}\n", state.startup_status().join(": ")))
         }
         ("/metrics", Some(node)) => response(StatusCode::OK, PROMETHEUS, render::text(&node.metrics().await)),
@@ -72,6 +75,15 @@ pub(crate) async fn handle(method: &Method, path: &str, accepts_html: bool, stat
             Err(reason) => response(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{reason}\n")),
         },
         ("/health", Some(node)) => json_response(StatusCode::OK, &health(&node.examination().await.diagnosis)),
+        ("/health/safe-to-stop", Some(node)) => {
+            let verdict = node.stop_verdict().await;
+            let status = match verdict {
+                StopVerdict::Safe => StatusCode::OK,
+                StopVerdict::NotYet(_) => StatusCode::SERVICE_UNAVAILABLE,
+                StopVerdict::Never(_) => StatusCode::CONFLICT,
+            };
+            json_response(status, &stop_verdict(&verdict))
+        }
         ("/status", Some(node)) => json_response(StatusCode::OK, &report(&node.status().await)),
         ("/log", Some(node)) => match node.log_filters() {
             Ok(filters) => response(StatusCode::OK, TEXT, format!("{filters}\n")),

@@ -13,7 +13,8 @@ use dynamomini_model::capacity::{Resource, ResourceUsage};
 use dynamomini_model::types::{NodeId, Site};
 use dynamomini_repair::{gc, sync};
 use dynamomini_storage::{MemoryPressure, MemoryReport};
-use dynamomini_transport::{ChainLink, TlsMaterial};
+use dynamomini_transport::trust::ExpiringPeer;
+use dynamomini_transport::{ChainLink, Identity, TlsMaterial};
 use dynamomini_wire::examine::{
     CertificateExpiry, FailingJob, NodeDetails, NodeLoad, NodeReport, OpenFiles, PeerReport, QuotaUsage, StorageAlert,
     StorageState,
@@ -52,7 +53,7 @@ pub(super) async fn build_report(core: &Core) -> NodeReport {
         disk: core.process.host.disk(),
         files: usage.map(|usage| OpenFiles { open: usage.open_files, limit: usage.open_files_max }),
         settings: settings(core),
-        overridden: views::override_warnings(&view),
+        overridden: Vec::new(),
         certificates: certificates(&core.peers.endpoint().chain(), core.env.wall_ms()),
         peers: peers(core, others),
         repair: sync::repair_state(&core.repairer),
@@ -85,6 +86,7 @@ pub(super) async fn details(core: &Core) -> NodeDetails {
         tight_quotas: tight_quotas(core),
         cache_keys_in_shortage: core.replica.usage().cache_keys_in_shortage(),
         links: core.peers.links(&view),
+        client_certificates: client_certificates(core),
         held_joins: core.rebalancer.held_joins(),
         catalog_version: Some(view.catalog().version),
         crl_problems: crl_problems(&core.peers.endpoint().trust().material(), core.env.wall_ms()),
@@ -159,7 +161,7 @@ async fn storage(core: &Core) -> StorageState {
         health: health.to_owned(),
         reason: reason.to_owned(),
         keys: size.keys.saturating_sub(size.system),
-        bytes: size.bytes,
+        bytes: size.footprint,
         corrupt: core.activity.corrupt_records(&core.meters),
         risks: risks.into_iter().map(|risk| (risk.finding, risk.remedy)).chain(alerts).collect(),
     }
@@ -177,6 +179,13 @@ fn storage_alerts(core: &Core) -> Vec<(String, String)> {
         let remedy =
             "raise the memory limit (the cgroup limit and storage.memory_limit_mib), add nodes, or delete keys";
         alerts.push((alert.encode(&evidence), remedy.to_owned()));
+    }
+    if let Some(error) = core.replica.recurring_error() {
+        let remedy = match core.replica.engine_name() {
+            "redis" => "check the log of the Redis server, and the network between it and the node",
+            _ => "check the kernel log for disk errors, and replace the disk",
+        };
+        alerts.push((StorageAlert::RecurringErrors.encode(&error), remedy.to_owned()));
     }
     if core.replica.has_lost_records() {
         let evidence = "part of its log is corrupt or missing, so any of its values may be stale";
@@ -205,10 +214,8 @@ fn redis_alerts(resources: &[ResourceUsage]) -> Vec<(String, String)> {
         Some(usage) if usage.used >= usage.limit / 100 * REDIS_MEMORY_PERCENT_WARNING => {
             let [used, limit] = [usage.used, usage.limit].map(quantity::bytes);
             let evidence = format!("its Redis server uses {used} of its maxmemory of {limit}");
-            alerts.push((
-                StorageAlert::MemoryLow.encode(&evidence),
-                "raise maxmemory, add nodes, or delete keys".to_owned(),
-            ));
+            let alert = if usage.used < usage.limit { StorageAlert::MemoryLow } else { StorageAlert::OutOfMemory };
+            alerts.push((alert.encode(&evidence), "raise maxmemory, add nodes, or delete keys".to_owned()));
         }
         Some(_) => {}
     }
@@ -231,6 +238,22 @@ fn certificates(chain: &[ChainLink], wall_ms: u64) -> Vec<CertificateExpiry> {
         not_after_s: link.not_after_s,
     };
     chain.iter().filter(is_overdue).map(to_report).collect()
+}
+
+/// Returns the certificates that administrators and clients have recently used although their renewal was overdue.
+fn client_certificates(base: &NodeHandles) -> Vec<CertificateExpiry> {
+    let mut overdue = Vec::new();
+    for ExpiringPeer { certificate, last_seen_ms } in base.peers.endpoint().trust().expiring_peers() {
+        let not_after_s = certificate.not_after_ms / 1_000;
+        let last_seen_s = i64::try_from(last_seen_ms / 1_000).unwrap_or(i64::MAX);
+        // Each member reports its own certificate.
+        if !matches!(certificate.identity, Identity::Node(_))
+            && last_seen_s > renewal_deadline(certificate.not_before_ms / 1_000, not_after_s)
+        {
+            overdue.push(CertificateExpiry { subject: certificate.identity.to_string(), is_leaf: true, not_after_s });
+        }
+    }
+    overdue
 }
 
 /// Returns the settings that must be the same on all nodes, in configuration syntax.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dynamomini_common::env::{Env, millis};
-use dynamomini_doctor::{Examination, QueryResult};
+use dynamomini_doctor::{Examination, QueryResult, StopVerdict, check_stop};
 use dynamomini_gossip::members::peers::{Peers, unexpected};
 use dynamomini_model::types::{NodeId, NodeName};
 use dynamomini_wire::examine::{ExamineReply, ExamineRequest, NodeLoad, NodeReport, TrafficInterval};
@@ -19,6 +19,8 @@ use crate::report_cache::Activity;
 
 /// How long health and load reports are cached.
 const HEALTH_MAX_AGE: Duration = Duration::from_secs(4);
+/// The maximum age of the reports that decide whether this node is safe to stop. Another node may just have stopped.
+const STOP_MAX_AGE: Duration = Duration::from_millis(100);
 /// How long activity reports are cached. They change only every 30 seconds.
 const ACTIVITY_MAX_AGE: Duration = Duration::from_secs(15);
 /// A Prometheus scrape triggers a refresh of the cached health findings if they are at least this old. Refreshes must
@@ -33,6 +35,12 @@ const INTERVAL_MS: u64 = 30_000;
 /// Returns recent health reports of all members, with the findings.
 pub(crate) async fn examination(core: &Arc<Core>) -> Arc<Examination> {
     core.reports.examined.get_or_refresh(HEALTH_MAX_AGE, Box::pin(examine(core))).await
+}
+
+/// Checks whether this node can be stopped now.
+pub(crate) async fn stop_verdict(core: &Arc<Core>) -> StopVerdict {
+    let examination = core.reports.examined.get_or_refresh(STOP_MAX_AGE, Box::pin(examine(core))).await;
+    check_stop(&core.view(), &examination.reports, &[core.own_name()])
 }
 
 /// Returns the cached findings, and refreshes them in the background if they are old. A metrics scrape must not wait

@@ -10,7 +10,7 @@ mod key;
 use std::sync::Arc;
 
 pub use collect::query_report;
-pub(crate) use collect::{activity, cached_examination, examination, loads};
+pub(crate) use collect::{activity, cached_examination, examination, loads, stop_verdict};
 use dynamomini_repair::gc;
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::examine::{ExamineReply, ExamineRequest};

@@ -27,7 +27,7 @@ use rand::Rng;
 use tokio::time::{Instant, timeout};
 
 use crate::recovery::pairs::{co_owners, owned_trees};
-use crate::recovery::{Founding, MACHINE_CRASHED, RETRY_INTERVAL, awaited, last_seen_writes};
+use crate::recovery::{Founding, MACHINE_CRASHED, RETRY_INTERVAL, awaited, last_seen_writes, witnesses};
 use crate::{Repairer, limits};
 
 /// The longest time for which requests wait while the other members report what they have seen in this node's store
@@ -50,6 +50,8 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 const ROLLED_BACK: &str = "the store was rolled back to an older copy, or the node has been absent for long";
 /// The reason for catching up after the storage engine has detected missing records.
 const LOST_RECORDS: &str = "the store has lost records; if no other replica has them, run `dynamomini accept-loss`";
+/// The reason for catching up when the store has lost nothing since it last began to catch up.
+const INTERRUPTED: &str = "the node had not caught up when it stopped";
 /// A special checkpoint sequence number. It marks a former or absent member that missed a purge of tombstones. If that
 /// node returns, its store counts as rolled back, whatever it contains.
 pub(super) const MISSED_PURGE: u64 = u64::MAX;
@@ -168,7 +170,7 @@ fn catch_up_reason(
         }
         Some(stored) if stored.epoch < lineage.synced_since => Some("the store may have lost writes"),
         Some(stored) if stored.is_precaution => Some(MACHINE_CRASHED),
-        Some(stored) if !stored.serving_reads => Some("the node had not caught up when it stopped"),
+        Some(stored) if !stored.serving_reads => Some(INTERRUPTED),
         Some(stored) => (stored.epoch < lineage.complete_since).then_some(MACHINE_CRASHED),
     }
 }
@@ -260,6 +262,9 @@ async fn try_assess_store(base: &Repairer, seen: &Observations, may_be_new: bool
         base.replica.gate().enter(RecoveryPhase::Checking, epoch, Checkpoint::default());
     }
     update_unverified(base);
+    if let Some(reason) = reason {
+        witnesses::reload(base, epoch, reason != INTERRUPTED).await?;
+    }
 
     // The frontiers would make the lost records look garbage-collected. They must not outlive the loss marker, which
     // an operator can remove while other owners still have the records.

@@ -46,6 +46,8 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         match acceptor.pending_recovery(abandoned) {
             // Catching up comes first, and reports its own problems.
             Some(_) if !repairer.replica.serves(ReadScope::Any) => {}
+            // The owners must not change during a recovery, so waiting for an ownership change is no failure.
+            Some(_) if repairer.view().layout().next.is_some() => {}
             Some(pending) => track("recover forgotten consensus promises", "", &recover(&repairer, &pending).await),
             None => repairer.recovery.settling_needs.lock().clear(),
         }

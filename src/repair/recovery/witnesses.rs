@@ -3,7 +3,6 @@
 //! A *witness* is an owner whose store has every write that the member has helped to acknowledge. The member has lost
 //! nothing else, so one witness for each tree is enough. See `docs/design/absent-members.md`.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,7 +31,7 @@ const SYNC_JITTER: Duration = Duration::from_millis(500);
 pub(super) struct Witnesses {
     /// The epoch of this node's store at that time. A later loss may include writes that the witnesses lack.
     epoch: Epoch,
-    members: BTreeSet<NodeId>,
+    members: Vec<NodeId>,
 }
 
 /// Checks whether a store's checkpoint for the member makes that store a witness of this absence.
@@ -82,19 +81,36 @@ pub async fn become_witness(repairer: &Arc<Repairer>, entry: OutOfDate) -> Resul
 }
 
 /// Asks the members which of them are witnesses for this node. This must follow the discarding of its records.
-pub async fn find_witnesses(repairer: &Repairer, entry: OutOfDate) {
+pub async fn find_witnesses(repairer: &Repairer, entry: OutOfDate) -> Result<(), StoreError> {
     debug_assert!(entry.is_returning && entry.member == repairer.id);
     let epoch = repairer.replica.epoch();
     let connected: Vec<NodeId> = repairer.view().others().filter(|node| repairer.peer(*node).is_connected()).collect();
     let responses = join_all(connected.iter().map(|member| exchange_checkpoint(&repairer.peers, *member, None))).await;
 
-    let mut members = BTreeSet::new();
+    let mut members = Vec::new();
     for (member, seen) in connected.into_iter().zip(responses) {
         if is_witness_mark(seen.and_then(|seen| seen.checkpoint), entry) {
-            members.insert(member);
+            members.push(member);
         }
     }
+    repairer.replica.write_witnesses(epoch, &members).await?;
     *repairer.recovery.witnesses.lock() = Some(Witnesses { epoch, members });
+    Ok(())
+}
+
+/// Loads the witnesses of a node that has restarted while it was catching up. If the store has lost anything else, the
+/// witnesses may lack those writes, and are deleted instead.
+pub(super) async fn reload(repairer: &Repairer, epoch: Epoch, has_lost_more: bool) -> Result<(), StoreError> {
+    let members = repairer.replica.witnesses(epoch).await?;
+    if members.is_empty() {
+        return Ok(());
+    }
+    if has_lost_more {
+        *repairer.recovery.witnesses.lock() = None;
+        return repairer.replica.write_witnesses(epoch, &[]).await;
+    }
+    *repairer.recovery.witnesses.lock() = Some(Witnesses { epoch, members });
+    Ok(())
 }
 
 /// Returns the owners that are down, and that share only such trees with this node as a witness serves.

@@ -17,6 +17,7 @@ use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::{Bucket, Epoch, Partitions};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use crate::embedded::budget::MemoryLimiter;
 use crate::embedded::disk::Disk;
@@ -67,6 +68,9 @@ pub(crate) struct EngineCore {
     pub(super) writes_started: AtomicU64,
     /// The live bytes above which caches evict keys to keep the disk from filling up.
     pub(super) live_target: AtomicU64,
+    /// The space that the files took when they were last [inspected](Self::inspect_files).
+    pub(super) file_bytes: AtomicU64,
+    pub(super) inspected_at: Mutex<Option<Instant>>,
     pub(super) closed: AtomicBool,
     /// The maintenance ticks to skip before the next attempt to recover from a fault.
     pub(super) backoff_ticks: AtomicU32,
@@ -314,7 +318,8 @@ impl EngineCore {
 
     pub(super) fn size(&self) -> Result<StoreSize, StoreError> {
         self.check_open()?;
-        Ok(self.shared.read().size())
+        let size = self.shared.read().size();
+        Ok(StoreSize { footprint: size.bytes.max(self.file_bytes.load(Ordering::Relaxed)), ..size })
     }
 
     pub(super) fn shortage(&self) -> Shortage {
@@ -337,12 +342,13 @@ impl EngineCore {
             resources.push(ResourceUsage { resource: Resource::Memory, used, limit: usage.limit, file_system: None });
         }
         if let Some(free) = self.disk.free_bytes() {
+            self.inspect_files();
             let file_system = self.disk.file_system_id();
-            let log = self.writer();
             let index = self.shared.read();
-            // The log may hold less garbage now than the cleaner tolerates.
-            let used = index.live_bytes() + index.live_bytes() / 2;
-            let limit = log.available_bytes(&index, free);
+            // Spare files and key files hold no records. The log may hold less garbage now than the cleaner tolerates.
+            let overhead = self.file_bytes.load(Ordering::Relaxed).saturating_sub(index.used_bytes());
+            let used = overhead + index.used_bytes().max(index.live_bytes() + index.live_bytes() / 2);
+            let limit = free.saturating_add(overhead + index.used_bytes());
             resources.push(ResourceUsage { resource: Resource::Disk, used, limit, file_system });
         }
         resources
@@ -528,7 +534,8 @@ impl EngineCore {
     /// Tries to recover from a fault, with exponential backoff. Recovery succeeds once enough spare files have been
     /// preallocated and all unsynced frames have been rewritten and synced.
     pub(super) fn recover_from_fault(&self) {
-        if self.monitor.fault().is_none() || self.closed.load(Ordering::Acquire) {
+        // Deleted files do not come back.
+        if matches!(self.monitor.fault(), None | Some(Fault::Down(_))) || self.closed.load(Ordering::Acquire) {
             return;
         }
         if self.backoff_ticks.fetch_update(Ordering::AcqRel, Ordering::Acquire, |ticks| ticks.checked_sub(1)).is_ok() {

@@ -31,6 +31,8 @@ pub(crate) trait Disk: Send + Sync + 'static {
     fn write_position_file(&self, bytes: &[u8]) -> io::Result<()>;
     /// Returns the free space of the disk, if it is known.
     fn free_bytes(&self) -> Option<u64>;
+    /// Returns the space that all files take.
+    fn allocated_bytes(&self) -> io::Result<u64>;
     /// Returns an ID that is the same for all directories on one file system of one machine, if it is known.
     fn file_system_id(&self) -> Option<u64> {
         None
@@ -38,6 +40,10 @@ pub(crate) trait Disk: Send + Sync + 'static {
     /// Returns the simulated latency of the next call.
     fn delay(&self) -> Duration {
         Duration::ZERO
+    }
+    /// Checks whether a simulated disk completes no writes at the moment.
+    fn is_hung(&self) -> bool {
+        false
     }
 }
 
@@ -125,6 +131,11 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
+    /// Returns a handle to a directory that may not exist.
+    pub(crate) fn at(path: PathBuf, position_file: PositionFile) -> Self {
+        Self { path, position_file }
+    }
+
     /// Opens the directory, creating it if necessary.
     pub(crate) fn open(path: PathBuf, position_file: PositionFile) -> io::Result<Self> {
         create_directory(&path)?;
@@ -167,6 +178,19 @@ impl Disk for Directory {
         rustix::fs::statvfs(&self.path).ok().map(|stats| stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 
+    fn allocated_bytes(&self) -> io::Result<u64> {
+        let mut total = 0;
+        for entry in fs::read_dir(&self.path)? {
+            match entry?.metadata() {
+                Ok(metadata) => total += allocated(&metadata),
+                // The cleaner has just removed the file.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(total)
+    }
+
     fn file_system_id(&self) -> Option<u64> {
         // Unlike the host name, the boot ID is the same in all containers of a machine.
         let machine = boot_id();
@@ -175,15 +199,18 @@ impl Disk for Directory {
     }
 }
 
+fn allocated(metadata: &fs::Metadata) -> u64 {
+    // `stat` counts blocks of 512 bytes, whatever the file system's block size.
+    metadata.len().min(metadata.blocks().saturating_mul(512))
+}
+
 impl DiskFile for File {
     fn length(&self) -> io::Result<u64> {
         Ok(self.metadata()?.len())
     }
 
     fn allocated(&self) -> io::Result<u64> {
-        // `stat` counts blocks of 512 bytes, whatever the file system's block size.
-        let metadata = self.metadata()?;
-        Ok(metadata.len().min(metadata.blocks().saturating_mul(512)))
+        Ok(allocated(&self.metadata()?))
     }
 
     fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {

@@ -561,7 +561,8 @@ impl Index {
     /// Returns the number of records and the used bytes of the log.
     pub(super) fn size(&self) -> StoreSize {
         let system = self.buckets.last().map_or(0, Table::len) as u64;
-        StoreSize { keys: self.keys, system, bytes: self.used_bytes() }
+        let bytes = self.used_bytes();
+        StoreSize { keys: self.keys, system, bytes, footprint: bytes }
     }
 
     /// Returns the bytes of live records.

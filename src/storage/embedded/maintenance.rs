@@ -1,10 +1,14 @@
 //! Background maintenance that keeps slow work off the write path: preallocating spare files, writing key files and
 //! truncating unused space.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
+use dynamomini_model::storage_health::FILE_DELETED;
 use parking_lot::MutexGuard;
+use tokio::time::Instant;
 
 use crate::embedded::core::EngineCore;
 use crate::embedded::disk::{Disk, DiskFile};
@@ -14,6 +18,7 @@ use crate::embedded::key_file;
 use crate::embedded::log::{Log, SpareFile};
 use crate::embedded::walk::{Evidence, ExpectedFrames};
 use crate::files::is_full;
+use crate::health::Fault;
 use crate::limits;
 
 /// The size of each write when a file is filled with zeros. Linux caches a file in groups of pages called folios. Each
@@ -25,6 +30,39 @@ const ZERO_FILL_CHUNK: usize = 128 * 1024;
 const LAST_SPARE_MIN: u64 = 4 * FIRST_FRAME_OFFSET;
 
 impl EngineCore {
+    /// Measures the files, and takes the store down if one of its log files was deleted. An open file would keep
+    /// accepting writes, all of which are lost at the next restart.
+    pub(super) fn inspect_files(&self) {
+        *self.inspected_at.lock() = Some(Instant::now());
+        match self.disk.allocated_bytes() {
+            Ok(bytes) => self.file_bytes.store(bytes, Ordering::Relaxed),
+            Err(error) => tracing::debug!(%error, "failed to measure the files of the store"),
+        }
+
+        // The first search may race with the cleaner. Only the second one makes writes wait.
+        if self.find_deleted_file().is_none() {
+            return;
+        }
+        let _log = self.writer();
+        if let Some(name) = self.find_deleted_file() {
+            let reason = format!("the log file {name} {FILE_DELETED}");
+            self.monitor.report(Some(Fault::Down(reason)));
+        }
+    }
+
+    fn find_deleted_file(&self) -> Option<String> {
+        let names: BTreeSet<String> = match self.disk.names() {
+            Ok(names) => names.into_iter().collect(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
+            Err(error) => {
+                tracing::debug!(%error, "failed to list the files of the store");
+                return None;
+            }
+        };
+        let index = self.shared.read();
+        index.files.values().map(|log_file| &log_file.name).find(|name| !names.contains(*name)).cloned()
+    }
+
     /// Preallocates spare files until their total size reaches `Log::spare_target`, and removes surplus spare files.
     /// Appending to a preallocated file changes no file system metadata, which keeps syncs fast. Fails if the target
     /// size cannot be reached.

@@ -7,7 +7,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `core` | reads, batches and error handling; start here |
-//! | `disk` | the file system interface, which simulations replace |
+//! | `disk`, `monitored_disk` | the file system interface, which simulations replace, and the record of its errors |
 //! | `format` | the encoding of file heads and frames |
 //! | `index`, `table` | the location and header of each record |
 //! | `log`, `clean`, `release`, `maintenance`, `space` | appending, cleaning, spare files and the disk space policy |
@@ -30,6 +30,7 @@ pub(crate) mod loss;
 mod maintenance;
 #[cfg(feature = "fjall-migration")]
 mod migration;
+mod monitored_disk;
 pub(crate) mod open;
 mod read_errors;
 pub(crate) mod recovery;
@@ -72,6 +73,8 @@ use crate::{
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The subdirectory of a store that holds the log.
 const LOG_DIRECTORY: &str = "log";
+/// The name of a store's position file.
+const POSITION_FILE: &str = "store.memo";
 
 /// The options of the embedded engine.
 #[derive(Debug, Clone)]
@@ -263,6 +266,7 @@ impl Embedded {
         options: WriteOptions,
         before_sync: Option<BeforeSync>,
     ) -> Result<(), StoreError> {
+        self.wait_while_hung().await;
         self.run(move |core| {
             core.write(epoch, FrameBatch { mutations: &mutations, headers: &headers }, options, before_sync)
         })
@@ -295,6 +299,7 @@ impl Embedded {
     }
 
     pub(super) async fn flush(&self) -> Result<(), StoreError> {
+        self.wait_while_hung().await;
         self.run(EngineCore::flush).await
     }
 
@@ -304,6 +309,10 @@ impl Embedded {
 
     pub(super) fn health(&self) -> Health {
         self.core.monitor.health()
+    }
+
+    pub(super) fn recurring_error(&self) -> Option<String> {
+        self.core.monitor.errors.recurring()
     }
 
     pub(super) async fn close(self, clean: bool) -> Result<(), StoreError> {
@@ -331,6 +340,16 @@ impl Embedded {
         self.complete(self.readers.run(move || job(&core))).await
     }
 
+    /// Waits until a simulated disk completes writes again.
+    async fn wait_while_hung(&self) {
+        if self.core.disk.is_hung() {
+            let _call = self.core.monitor.begin();
+            while self.core.disk.is_hung() {
+                wait(limits::STORE_SLOW).await;
+            }
+        }
+    }
+
     /// Waits for a blocking job, and for the latency of a simulated disk.
     async fn complete<T>(&self, job: impl Future<Output = Option<Result<T, StoreError>>>) -> Result<T, StoreError> {
         let delay = self.core.disk.delay();
@@ -341,6 +360,17 @@ impl Embedded {
         wait(delay / 2).await;
         result.unwrap_or_else(|| Err(StoreError::Corrupt("a storage operation panicked".to_owned())))
     }
+}
+
+/// Checks that the embedded store in `directory`, if there is one, belongs to `identity` and has a known format. The check
+/// changes nothing, and the store may be open.
+///
+/// # Errors
+/// Returns the error with which opening the store would fail.
+pub fn check_embedded_store(directory: &Path, identity: &StoreIdentity) -> Result<(), OpenError> {
+    let log_dir = directory.join(LOG_DIRECTORY);
+    let disk = Directory::at(log_dir.clone(), PositionFile::new(directory.join(POSITION_FILE)));
+    open::check_heads(&disk, &log_dir, identity)
 }
 
 /// Opens the store in a directory of the real file system.
@@ -361,7 +391,7 @@ fn open_directory(
     let migration_warning = reject_fjall_store(directory).map(|()| None)?;
 
     let log_dir = directory.join(LOG_DIRECTORY);
-    let position_file = PositionFile::new(directory.join("store.memo"));
+    let position_file = PositionFile::new(directory.join(POSITION_FILE));
     let disk = Arc::new(Directory::open(log_dir.clone(), position_file).map_err(failed)?);
 
     let file_min = limits::STORE_FILE_MIN;
@@ -498,6 +528,9 @@ fn run_maintenance(core: &EngineCore) {
         }
     }
     core.check_disk_space();
+    if core.inspected_at.lock().is_none_or(|at| at.elapsed() >= limits::STORE_INSPECTION_INTERVAL) {
+        core.inspect_files();
+    }
 
     if let Err(error) = core.poll_loss_markers() {
         tracing::warn!(%error, "failed to check the loss marker; will retry");
@@ -545,6 +578,7 @@ fn prepare(core: &EngineCore) {
         Err(error) if is_full(&error) => tracing::debug!(%error, "no space for a spare file or a key file"),
         Err(error) => tracing::warn!(%error, "failed to prepare a spare file or a key file; will retry"),
     }
+    core.inspect_files();
 }
 
 fn save_position(core: &EngineCore) {

@@ -17,7 +17,8 @@ use crate::embedded::disk::{Disk, is_media_error};
 use crate::embedded::format::{Gap, VERSION, checksum};
 use crate::embedded::log::Purpose;
 use crate::embedded::loss;
-use crate::embedded::recovery::{Recovered, RecoveryError, RecoveryOptions, recover};
+use crate::embedded::monitored_disk::Monitored;
+use crate::embedded::recovery::{Recovered, RecoveryError, RecoveryOptions, read_file_heads, recover};
 use crate::epoch::{BatchTrailer, EpochDecision, EpochLineage, StoragePosition};
 use crate::error::EIO;
 use crate::files::is_full;
@@ -68,7 +69,9 @@ pub(crate) fn lock(directory: &Path) -> Result<File, OpenError> {
 }
 
 impl OpenParams {
-    pub(crate) fn open(self) -> Result<(EngineCore, Vec<Warning>), OpenError> {
+    pub(crate) fn open(mut self) -> Result<(EngineCore, Vec<Warning>), OpenError> {
+        let monitor = HealthMonitor::default();
+        self.disk = Monitored::new(self.disk, &monitor.errors);
         let hash = ClusterHash::new(&self.identity.cluster);
         let saved = match self.disk.read_position_file() {
             Ok(bytes) => position_file::parse(&bytes, &hash),
@@ -86,7 +89,8 @@ impl OpenParams {
             wall_ms: self.env.wall_ms(),
         };
 
-        let recovered = recover(self.disk.clone(), options).map_err(|error| self.open_error(error))?;
+        let recovered =
+            recover(self.disk.clone(), options).map_err(|error| open_error(error, &self.log_dir, &self.identity))?;
         if recovered.may_have_unreadable_frames() && !(self.may_salvage && recovered.is_device_reachable()) {
             return Err(self.file_error(io::Error::from_raw_os_error(EIO)));
         }
@@ -113,7 +117,7 @@ impl OpenParams {
             hash,
             buckets: self.identity.buckets,
             env: self.env,
-            monitor: HealthMonitor::default(),
+            monitor,
             opens: trailer.position.opens,
             gaps: digest(&log.gaps),
             run_id: self.run_id,
@@ -125,6 +129,8 @@ impl OpenParams {
             writes_started: AtomicU64::new(0),
             logged_epoch: AtomicU64::new(0),
             live_target: AtomicU64::new(u64::MAX),
+            file_bytes: AtomicU64::new(0),
+            inspected_at: Mutex::new(None),
             is_reclaiming: AtomicBool::new(false),
             files_changed: Arc::default(),
             shared,
@@ -157,28 +163,37 @@ impl OpenParams {
         (BatchTrailer { position, clean: false, synced }, warning.into_iter().collect())
     }
 
-    fn open_error(&self, error: RecoveryError) -> OpenError {
-        match error {
-            RecoveryError::Io(name, error) => OpenError::File { path: self.log_dir.join(name), error },
-            RecoveryError::Corrupt(reason) => OpenError::Corrupt { directory: self.log_dir.clone(), reason },
-            RecoveryError::OutOfMemory(overflow) => OpenError::OutOfMemory {
-                index_mib: overflow.index_bytes.div_ceil(1 << 20),
-                limit_mib: overflow.usage.limit >> 20,
-                recommended_mib: overflow.recommended_limit().div_ceil(1 << 20),
-            },
-            RecoveryError::Foreign(found) => {
-                OpenError::Foreign { what: describe_store(&self.log_dir), found, expected: self.identity.to_string() }
-            }
-            RecoveryError::NewerFormat(version) => OpenError::Unsuitable {
-                what: describe_store(&self.log_dir),
-                reason: format!("it has storage format {version}, and this version supports formats up to {VERSION}"),
-                remedy: "run the version of dynamomini that last used it".to_owned(),
-            },
-        }
-    }
-
     fn file_error(&self, error: io::Error) -> OpenError {
         OpenError::File { path: self.log_dir.clone(), error }
+    }
+}
+
+/// Checks the owner and the format of the log files, without changing them. The store may be open.
+pub(super) fn check_heads(disk: &dyn Disk, log_dir: &Path, identity: &StoreIdentity) -> Result<(), OpenError> {
+    match read_file_heads(disk, &identity.to_string()) {
+        // The store is new, or the running node has just removed a file.
+        Err(RecoveryError::Io(_, error)) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result.map(drop).map_err(|error| open_error(error, log_dir, identity)),
+    }
+}
+
+fn open_error(error: RecoveryError, log_dir: &Path, identity: &StoreIdentity) -> OpenError {
+    match error {
+        RecoveryError::Io(name, error) => OpenError::File { path: log_dir.join(name), error },
+        RecoveryError::Corrupt(reason) => OpenError::Corrupt { directory: log_dir.to_owned(), reason },
+        RecoveryError::OutOfMemory(overflow) => OpenError::OutOfMemory {
+            index_mib: overflow.index_bytes.div_ceil(1 << 20),
+            limit_mib: overflow.usage.limit >> 20,
+            recommended_mib: overflow.recommended_limit().div_ceil(1 << 20),
+        },
+        RecoveryError::Foreign(found) => {
+            OpenError::Foreign { what: describe_store(log_dir), found, expected: identity.to_string() }
+        }
+        RecoveryError::NewerFormat(version) => OpenError::Unsuitable {
+            what: describe_store(log_dir),
+            reason: format!("it has storage format {version}, and this version supports formats up to {VERSION}"),
+            remedy: "run the version of dynamomini that last used it".to_owned(),
+        },
     }
 }
 

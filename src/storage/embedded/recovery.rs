@@ -216,7 +216,7 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
 }
 
 /// The log files, classified by their heads.
-struct Inventory {
+pub(super) struct Inventory {
     /// The files that are part of the log, by file number.
     live: BTreeMap<u32, OpenedFile>,
     /// The files that can be reused.
@@ -230,7 +230,7 @@ struct Inventory {
 }
 
 /// Reads the head of each file and classifies the files.
-fn read_file_heads(disk: &dyn Disk, owner: &str) -> Result<Inventory, RecoveryError> {
+pub(super) fn read_file_heads(disk: &dyn Disk, owner: &str) -> Result<Inventory, RecoveryError> {
     let names = disk.names().map_err(|error| RecoveryError::Io(String::new(), error))?;
     let mut live = BTreeMap::new();
     let mut spares = Vec::new();

@@ -284,6 +284,10 @@ impl Link {
     /// Handles a failure: ends the session if necessary, updates the health, and returns the error for the caller.
     pub(super) fn handle_failure(&self, session: &ServerSession, failure: Failure) -> StoreError {
         if failure.disconnects {
+            // All calls of a session fail together, which is one error.
+            if self.current_session().is_some_and(|current| current.fencing_token == session.fencing_token) {
+                self.monitor.errors.record(&failure.error);
+            }
             self.end_session(session);
         }
         if failure.fault.is_some() {

@@ -289,11 +289,16 @@ impl Redis {
         let failed = |error| self.link.handle_failure(&session, Failure::of(&error));
         let system = self.link.scripts.count(Bucket::SYSTEM).query_async(&mut connection).await.map_err(failed)?;
         let server = ServerInfo::query(&mut connection).await.map_err(failed)?;
-        Ok(StoreSize { keys: meta.keys, system, bytes: server.used_memory() })
+        let bytes = server.used_memory();
+        Ok(StoreSize { keys: meta.keys, system, bytes, footprint: bytes })
     }
 
     pub(super) fn health(&self) -> Health {
         self.link.monitor.health()
+    }
+
+    pub(super) fn recurring_error(&self) -> Option<String> {
+        self.link.monitor.errors.recurring()
     }
 
     pub(super) async fn close(self, clean: bool) -> Result<(), StoreError> {

@@ -199,6 +199,14 @@ impl disk::Disk for DiskHandle {
         Some(if state.faults.full { 0 } else { state.capacity.saturating_sub(state.files.total_bytes()) as u64 })
     }
 
+    fn allocated_bytes(&self) -> io::Result<u64> {
+        self.with(|state| Ok(state.files.total_bytes() as u64))
+    }
+
+    fn is_hung(&self) -> bool {
+        self.disk.lock().faults.hung
+    }
+
     fn delay(&self) -> Duration {
         let state = &mut *self.disk.lock();
         let Some((min, max)) = state.faults.slow else { return Duration::ZERO };
@@ -215,6 +223,7 @@ impl DiskFile for FileHandle {
         let can_fail = self.handle.process.is_some();
         self.with(|state, content| {
             if can_fail && state.rng.random_bool(state.faults.failing_reads) {
+                state.record_failure();
                 return Err(io::Error::other("the simulated disk failed to read"));
             }
 
@@ -245,6 +254,7 @@ impl DiskFile for FileHandle {
 
             if state.rng.random_bool(state.faults.failing_writes) {
                 content.write(offset, &bytes[..state.rng.random_range(0..=bytes.len())]);
+                state.record_failure();
                 return Err(io::Error::other("the simulated disk failed to write"));
             }
             content.write(offset, bytes);
@@ -266,6 +276,7 @@ impl DiskFile for FileHandle {
                         content.persist(sector);
                     }
                 }
+                state.record_failure();
                 return Err(io::Error::other("the simulated disk failed to sync"));
             }
 
@@ -306,6 +317,10 @@ impl DiskState {
             self.process += 1;
         }
         self.calls_until_kill = self.calls_until_kill.and_then(|calls| calls.checked_sub(1));
+    }
+
+    pub(super) fn record_failure(&mut self) {
+        self.failures.push(tokio::time::Instant::now());
     }
 
     fn check_space(&self) -> io::Result<()> {

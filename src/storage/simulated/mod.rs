@@ -55,6 +55,8 @@ pub struct DiskFaults {
     pub lying_syncs: bool,
     /// The disk is full, so no file can grow. On a thinly provisioned disk, all writes fail.
     pub full: bool,
+    /// No write completes until the fault ends. Reads keep working.
+    pub hung: bool,
 }
 
 /// A way to corrupt a record.
@@ -114,6 +116,8 @@ struct DiskState {
     faults: DiskFaults,
     /// The number of writes and syncs after which the process is killed.
     calls_until_kill: Option<u32>,
+    /// The times at which a call has failed because of `faults`.
+    failures: Vec<tokio::time::Instant>,
     bytes_read: u64,
     bytes_written: u64,
     rng: StdRng,
@@ -139,6 +143,7 @@ impl Disk {
             memory_probe: None,
             faults: DiskFaults::default(),
             calls_until_kill: None,
+            failures: Vec::new(),
             bytes_read: 0,
             bytes_written: 0,
             rng,
@@ -233,6 +238,16 @@ impl Disk {
     /// Replaces the injected faults.
     pub fn set_faults(&self, faults: DiskFaults) {
         self.lock().faults = faults;
+    }
+
+    /// Returns the current faults.
+    pub fn faults(&self) -> DiskFaults {
+        self.lock().faults.clone()
+    }
+
+    /// Counts the calls that have failed within the last `period` because of the faults.
+    pub fn recent_failures(&self, period: Duration) -> usize {
+        self.lock().failures.iter().rev().take_while(|at| at.elapsed() < period).count()
     }
 
     /// Limits the disk to the bytes that its files hold now, plus `free`. Unlike with [`DiskFaults::full`], removing a

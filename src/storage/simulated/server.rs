@@ -21,6 +21,7 @@ use crate::simulated::{Disk, DiskSnapshot};
 use crate::{Health, Mutation, StoreError, StoreIdentity, epoch, limits, stores_values};
 
 const FULL: &str = "the simulated server is full";
+const DISCONNECTED: &str = "the connection to the simulated server was lost";
 
 /// The state of a server, which outlives the node's process.
 #[derive(Debug)]
@@ -131,6 +132,9 @@ impl ServerLink {
     ) -> Result<T, StoreError> {
         let _call = self.monitor.begin();
         let epoch = self.state.lock().epoch;
+        while access == Access::Write && self.disk.lock().faults.hung {
+            travel(limits::STORE_SLOW).await;
+        }
         let (latency, is_disconnected, is_delivered) = {
             let disk = &mut *self.disk.lock();
             let (min, max) = disk.faults.slow.unwrap_or_default();
@@ -141,9 +145,12 @@ impl ServerLink {
             (disk.rng.random_range(min..=max) + jitter, disk.rng.random_bool(failure_rate), disk.rng.random_bool(0.5))
         };
 
+        if is_disconnected {
+            self.disk.lock().record_failure();
+            self.monitor.errors.record(&DISCONNECTED);
+        }
         travel(latency / 2).await;
-        let disconnected =
-            || Err(StoreError::Unavailable("the connection to the simulated server was lost".to_owned()));
+        let disconnected = || Err(StoreError::Unavailable(DISCONNECTED.to_owned()));
         let result = {
             let disk = &mut *self.disk.lock();
             let is_current = disk.process == self.process && !self.is_closed.load(Ordering::Relaxed);
@@ -162,6 +169,10 @@ impl ServerLink {
 
     pub(crate) fn health(&self) -> Health {
         if self.disk.lock().faults.full { Health::ReadOnly { reason: FULL.to_owned() } } else { self.monitor.health() }
+    }
+
+    pub(crate) fn recurring_error(&self) -> Option<String> {
+        self.monitor.errors.recurring()
     }
 
     pub(crate) fn close(&self, clean: bool) {

@@ -30,6 +30,9 @@ pub(super) enum OwnershipChange {
 
 impl OwnershipChange {
     pub(super) fn of(plan: &Plan) -> Option<Self> {
+        if plan.has(Feature::TooFewNodes) {
+            return Some(Self::Remove);
+        }
         let mut choices = vec![Self::Join, Self::Join, Self::CancelJoin, Self::Reweigh, Self::Split];
         if plan.nodes() >= 5 {
             choices.extend([Self::Leave, Self::Leave, Self::Remove]);

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dynamomini::client::Client;
-use dynamomini::doctor::{self, Finding, Kind, QueryResult};
+use dynamomini::doctor::{self, Diagnosis, Finding, Kind, QueryResult};
 use dynamomini::model::record;
 use dynamomini::replication::limits::STORE_SIZE_CACHE_TTL;
 use dynamomini::storage::Health;
+use dynamomini::storage::limits::{STORE_ERRORS_MIN, STORE_ERRORS_WINDOW};
 use dynamomini::types::{Bucket, Consistency, Namespace};
 use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
 use futures_util::future::join_all;
@@ -17,13 +18,17 @@ use crate::cluster::{Cluster, NODES_MAX, address, node};
 use crate::replicas::records;
 use crate::resp_client::Reply;
 use crate::swarm::applications::registers::Registers;
-use crate::swarm::change::OwnershipChange;
 use crate::swarm::faults::{Fault, Injector, Layer};
 use crate::swarm::plan::{Feature, LOGINS, Plan, namespace};
 use crate::swarm::resources::{SWEEP_TIME_MAX, idle_value};
 use crate::swarm::summary::{Situation, encountered};
 use crate::swarm::timeline::{Impairment, Scope, Window, component, has_healthy_group, is_quorum, number, numbers};
 use crate::swarm::violation::{Symptom, Violation};
+
+/// The longest latency of a disk from which its average is sure to count as slow.
+const NOTICEABLE_DELAY: Duration = Duration::from_secs(2);
+/// The error of a clock that no delay of a report can hide.
+const NOTICEABLE_SKEW: Duration = Duration::from_secs(5);
 
 /// A look at the cluster at one moment.
 pub(super) struct Inspection<'a> {
@@ -115,8 +120,8 @@ impl<'a> Inspection<'a> {
         violations
     }
 
-    /// Runs `doctor` on a host that reaches every node. Each finding needs a cause, and each lasting fault that takes a
-    /// node out of service needs a finding.
+    /// Runs `doctor` on a host that reaches every node. Each finding needs a cause, and each lasting fault needs a
+    /// finding that names its node or an end of its link.
     pub(super) async fn check_doctor(&self, client_number: usize) -> Vec<Violation> {
         // Like the command, use new connections.
         let admin = match self.cluster.builder(client_number).connect().await {
@@ -124,27 +129,79 @@ impl<'a> Inspection<'a> {
             Err(_) if self.intact_members().is_empty() => return Vec::new(),
             Err(error) => return vec![Symptom::MissingFinding.with(format!("doctor failed to connect: {error}"))],
         };
+        let noticeable: Vec<&Impairment> = self.lasting.iter().copied().filter(|one| self.is_noticeable(one)).collect();
         let queries = join_all(self.members.iter().map(|member| self.query(&admin, *member))).await;
         admin.close().await;
-        let mut findings = doctor::diagnose(self.injector.timeline.view(), &queries).findings;
+        let Diagnosis { mut findings, availability, .. } = doctor::diagnose(self.injector.timeline.view(), &queries);
         findings.retain(|finding| finding.kind != Kind::SiteHoldsMajority);
 
         let violation = |finding: &Finding| Symptom::FalseFinding.with(format!("{finding:?}"));
         let mut violations: Vec<Violation> =
             findings.iter().filter(|finding| !self.has_cause(finding)).map(violation).collect();
 
-        for impairment in self.lasting.iter().filter(|impairment| impairment.scope != Scope::Recovery) {
-            let is_named = findings.iter().any(|finding| finding.nodes.contains(&node(impairment.node)));
-            let symptom = match (impairment.fault, impairment.fault.layer()) {
-                (Fault::LowMemory | Fault::Isolate, _) | (_, Layer::Process) if !is_named => Symptom::MissingFinding,
-                // A node notices a full disk only when a file has to grow.
-                (Fault::FullDisk, _) if !is_named && self.is_read_only(impairment.node) => Symptom::MissingFinding,
-                (fault, Layer::Network) if fault.is_total() && findings.is_empty() => Symptom::MissingFindingAboutCut,
-                _ => continue,
+        let is_named = |member: &usize| findings.iter().any(|finding| finding.nodes.contains(&node(*member)));
+        for impairment in noticeable {
+            let (suspects, symptom) = match &impairment.scope {
+                Scope::Links(links) => {
+                    let ends = links.iter().map(|(from, to)| [*from, *to]);
+                    let ends = ends.filter(|ends| ends.iter().all(|end| self.members.contains(end)));
+                    (ends.flatten().collect(), Symptom::MissingFindingAboutLink)
+                }
+                _ => (vec![impairment.node], Symptom::MissingFinding),
             };
-            violations.push(symptom.with(format!("{:?} at n{}: {findings:?}", impairment.fault, impairment.node)));
+            if impairment.fault.layer() == Layer::Disk {
+                encountered(Situation::LastingDiskFault);
+            }
+            if !suspects.iter().any(is_named) {
+                violations.push(symptom.with(format!("{:?} at n{}: {findings:?}", impairment.fault, impairment.node)));
+            }
+        }
+
+        if self.lacks_replicas() {
+            encountered(Situation::MissingReplicas);
+            let is_degraded = availability.iter().all(|entry| entry.all_replicas == 0);
+            if !is_degraded || findings.iter().all(|finding| finding.kind != Kind::ReplicasMissing) {
+                violations
+                    .push(Symptom::MissingFinding.with(format!("replicas are missing: {availability:?} {findings:?}")));
+            }
         }
         violations
+    }
+
+    /// Checks whether a lasting fault has an effect that the nodes can observe.
+    fn is_noticeable(&self, impairment: &Impairment) -> bool {
+        if impairment.scope == Scope::Recovery {
+            return false;
+        }
+        let disk = &self.cluster.host(impairment.node).disk;
+        // Another fault of the same process may hide this one, and has a finding itself.
+        let is_other_process_fault = |other: &&Impairment| {
+            other.node == impairment.node && other.fault.layer() == Layer::Process && other.fault != impairment.fault
+        };
+        let is_undisturbed = !self.recent.iter().any(is_other_process_fault);
+        match impairment.fault {
+            Fault::Isolate | Fault::Partition | Fault::CutLink | Fault::CutOutbound | Fault::CutInbound => true,
+            Fault::Stall | Fault::Pause | Fault::Stop | Fault::Kill | Fault::PowerCut | Fault::LoseDisk => true,
+            Fault::LowMemory | Fault::HungDisk | Fault::Loss => true,
+            // A node notices a full disk only when a file has to grow.
+            Fault::FullDisk | Fault::SmallDisk => self.is_read_only(impairment.node),
+            Fault::SlowDisk => is_undisturbed && disk.faults().slow.is_some_and(|(_, max)| max >= NOTICEABLE_DELAY),
+            Fault::FailingReads | Fault::FailingWrites => {
+                is_undisturbed && disk.recent_failures(STORE_ERRORS_WINDOW / 2) >= STORE_ERRORS_MIN
+            }
+            Fault::ClockJump => {
+                is_undisturbed && self.injector.clock_error(self.cluster, impairment.node) >= NOTICEABLE_SKEW
+            }
+            // A long round trip is normal between sites, and only the clients notice that they are cut off.
+            Fault::Delay | Fault::CutClients => false,
+            // These faults take effect at one moment, after which the node repairs itself.
+            Fault::RollBack | Fault::LyingSyncs | Fault::Corrupt => false,
+            Fault::FlushServer | Fault::EvictRecords | Fault::RollBackServer => false,
+        }
+    }
+
+    fn lacks_replicas(&self) -> bool {
+        self.members.len() < usize::from(self.injector.timeline.view().policy(&Namespace::default()).unwrap().n)
     }
 
     fn is_read_only(&self, node: usize) -> bool {
@@ -197,7 +254,7 @@ impl<'a> Inspection<'a> {
                     || self.plan.has(Feature::LimitedBandwidth)
                     || self.recent.iter().any(|one| one.fault.layer() == Layer::Network)
             }
-            Kind::SettingsDiffer => OwnershipChange::of(self.plan) == Some(OwnershipChange::AddCopies),
+            Kind::ReplicasMissing => self.lacks_replicas(),
             Kind::NoQuorum
             | Kind::AddressUnreachable
             | Kind::QueryFailed
@@ -206,7 +263,7 @@ impl<'a> Inspection<'a> {
             | Kind::ReplicasDiffer
             | Kind::TombstonesBlocked
             | Kind::TaskWaiting
-            | Kind::JobFailing => !self.recent.is_empty() || self.is_layout_changing,
+            | Kind::JobFailing => !self.recent.is_empty(),
             _ => false,
         }
     }

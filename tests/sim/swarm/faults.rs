@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use dynamomini::common::env::World;
 use dynamomini::limits;
 use dynamomini::storage::{Corruption, DiskFaults, DiskSnapshot};
 use rand::RngExt;
@@ -50,6 +51,8 @@ pub(super) enum Fault {
     Kill,
     PowerCut,
     SlowDisk,
+    /// No write completes, but reads do.
+    HungDisk,
     /// No file can grow.
     FullDisk,
     /// The disk has a few KiB left, and removing a file makes room.
@@ -133,7 +136,7 @@ impl Fault {
             Self::CutClients | Self::Loss | Self::Delay => Layer::Network,
             Self::Stall | Self::Pause | Self::Stop | Self::Kill | Self::PowerCut | Self::LoseDisk => Layer::Process,
             Self::SlowDisk | Self::FullDisk | Self::SmallDisk | Self::FailingWrites | Self::FailingReads => Layer::Disk,
-            Self::RollBack | Self::LyingSyncs | Self::Corrupt => Layer::Disk,
+            Self::HungDisk | Self::RollBack | Self::LyingSyncs | Self::Corrupt => Layer::Disk,
             Self::FlushServer | Self::EvictRecords | Self::RollBackServer => Layer::Disk,
             Self::LowMemory => Layer::Memory,
             Self::ClockJump => Layer::Clock,
@@ -237,7 +240,10 @@ impl Injector {
     fn allows(&self, fault: Fault, node: usize) -> bool {
         // Network faults add up. In the other layers, a node has one fault at a time.
         let conflicts = |active: &Active| {
-            active.node == node && active.fault.layer() == fault.layer() && fault.layer() != Layer::Network
+            // A process can neither stop nor start while its disk hangs, and the injector waits for both.
+            let needs_disk = |one: Fault, other: Fault| one == Fault::HungDisk && other.layer() == Layer::Process;
+            let is_same_layer = active.fault.layer() == fault.layer() && fault.layer() != Layer::Network;
+            active.node == node && (is_same_layer || needs_disk(fault, active.fault) || needs_disk(active.fault, fault))
         };
         if !self.plan.faults.contains(&fault) || self.active.iter().any(conflicts) {
             return false;
@@ -298,6 +304,7 @@ impl Injector {
                 let max_delay = Duration::from_millis(rng.random_range(20..3_000));
                 disk.set_faults(DiskFaults { slow: Some((max_delay / 10, max_delay)), ..healthy });
             }
+            Fault::HungDisk => disk.set_faults(DiskFaults { hung: true, ..healthy }),
             Fault::FullDisk => disk.set_faults(DiskFaults { full: true, ..healthy }),
             Fault::SmallDisk => disk.limit_capacity(rng.random_range(0..40_000)),
             Fault::FailingWrites => {
@@ -542,6 +549,11 @@ impl Injector {
             cluster.skew(node, self.clock_offset_ms);
         }
         cluster.log(&format!("all clocks advance by {milliseconds} ms"));
+    }
+
+    /// Returns the distance of a node's clock from the time of the other clocks.
+    pub(super) fn clock_error(&self, cluster: &Cluster, node: usize) -> Duration {
+        Duration::from_millis(cluster.world(node).wall_ms().abs_diff(self.wall_ms(cluster)))
     }
 
     /// Returns the wall-clock time of a node without a `ClockJump`.

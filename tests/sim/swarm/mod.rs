@@ -8,6 +8,7 @@
 //! | `applications` | The clients, and the safety checks of their results. |
 //! | `timeline`, `journal` | The simulation's own records of faults and layouts, and of small requests. |
 //! | `liveness`, `diagnostics`, `resources` | The other checkers. |
+//! | `histories`, `planned` | Seeds without faults: long histories of the membership, and slow planned operations. |
 //! | `violation` | The kinds of failure. |
 //! | `summary` | The totals of many runs. |
 
@@ -16,9 +17,11 @@ mod change;
 mod diagnostics;
 mod director;
 mod faults;
+mod histories;
 mod journal;
 mod liveness;
 mod plan;
+mod planned;
 mod resources;
 mod run;
 mod summary;
@@ -31,9 +34,10 @@ use std::thread;
 
 use dynamomini::common::coverage::Branch;
 
+use self::faults::Fault;
 use self::plan::{Feature, Plan};
 use self::run::Report;
-use self::summary::Summary;
+use self::summary::{Situation, Summary};
 use self::violation::{Symptom, Violation};
 use crate::world::{env_or, panic_message, seeds, simulate};
 
@@ -141,6 +145,32 @@ fn absent_member_returns_during_a_second_failure() {
             .count();
     }
     assert!(returns > 0, "no member has returned while another one was down");
+}
+
+/// Few seeds have a disk that hangs for long, so these have no other fault.
+#[test]
+fn hung_disk_is_reported() {
+    let mut reported = 0;
+    for seed in 1..=4 {
+        let mut plan =
+            Plan::new(seed).only(|name| ["RedisClients", "NativeClients", "MoreNodes", "Atomic"].contains(&name));
+        plan.features.insert(Feature::Outage);
+        plan.features.extend((seed == 4).then_some(Feature::RedisStorage));
+        plan.faults.insert(Fault::HungDisk);
+        let report = run(&plan);
+        assert_eq!(report.violations, [], "seed {seed}");
+        reported += usize::from(report.situations.contains(&Situation::LastingDiskFault));
+    }
+    assert!(reported > 0, "no disk has hung until the inspection");
+}
+
+#[test]
+fn missing_replicas_are_reported() {
+    let mut plan = Plan::new(1).only(|name| ["RedisClients", "NativeClients"].contains(&name));
+    plan.features.extend([Feature::OwnershipChange, Feature::TooFewNodes]);
+    let report = run(&plan);
+    assert_eq!(report.violations, []);
+    assert!(report.situations.contains(&Situation::MissingReplicas));
 }
 
 #[test]

@@ -117,6 +117,8 @@ pub(super) enum Feature {
     Absence,
     /// Another member is killed just before the absent one returns.
     SecondFailure,
+    /// The ownership change removes one of three nodes. No seed selects this, because some applications need three nodes.
+    TooFewNodes,
 }
 
 /// Every feature, with the percentage of seeds that select it. Features that need much simulated time are rarer.
@@ -192,6 +194,8 @@ const KNOBS: [(Knob, &[u32]); 8] = [
 ];
 /// The percentage of seeds that shrink a knob.
 const KNOB_PERCENT: u32 = 35;
+/// The percentage of seeds that have hung disks in addition to their other faults.
+const HUNG_DISK_PERCENT: u32 = 15;
 
 /// The namespaces of the applications that do not use the default namespace.
 pub(super) const CARTS: &str = "carts";
@@ -261,6 +265,9 @@ impl Plan {
         let count = rng.random_range(1..=6);
         plan.faults.extend(Fault::ALL.sample(&mut rng, count));
         plan.faults.extend([Fault::Pause, Fault::Kill, Fault::ClockJump].into_iter().filter(|_| rng.random_bool(0.2)));
+        if selects(&Fault::HungDisk, HUNG_DISK_PERCENT) {
+            plan.faults.insert(Fault::HungDisk);
+        }
 
         if plan.has(Feature::RedisStorage) {
             plan.faults = plan.faults.iter().map(|fault| fault.on_server()).collect();

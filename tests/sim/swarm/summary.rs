@@ -23,6 +23,10 @@ pub(super) enum Situation {
     ReadAfterMessage,
     SubscriberDisconnected,
     SiteLacksWrite,
+    /// A disk fault has lasted for so long that `doctor` had to report it.
+    LastingDiskFault,
+    /// The cluster had fewer nodes than replicas.
+    MissingReplicas,
     TransactionOnSeveralKeys,
     Snapshot,
     BlockingPop,
@@ -113,7 +117,8 @@ impl Summary {
                 assert!(self.situations.contains_key(&situation), "no seed encountered {situation:?}");
             }
             assert!(self.judged_percent() >= JUDGED_PERCENT_MIN, "too few requests were required to succeed");
-            assert_eq!(self.faults.len(), Fault::ALL.len() + Fault::OF_SERVER.len(), "some faults were never injected");
+            let kinds = Fault::ALL.len() + Fault::OF_SERVER.len() + [Fault::HungDisk].len();
+            assert_eq!(self.faults.len(), kinds, "some faults were never injected");
         }
     }
 }

@@ -71,6 +71,8 @@ impl Impairment {
             _ if self.scope == Scope::Recovery => polls,
             Fault::LowMemory | Fault::Corrupt => polls,
             Fault::FullDisk | Fault::SmallDisk | Fault::FailingReads | Fault::FailingWrites => backoff + polls,
+            // The store is slow until its average has fallen, and peers learn of a recovery after three seconds.
+            Fault::HungDisk => 3 * second + polls,
             // A call that began during the fault can take three more seconds.
             Fault::SlowDisk => 3 * second + polls,
             // A restarted node also needs up to three seconds for its startup check.

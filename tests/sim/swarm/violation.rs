@@ -35,10 +35,10 @@ pub(super) enum Symptom {
     FalseFinding,
     /// A node sends Sentinel clients to no master, or to one that has long been down.
     WrongSentinelMaster,
-    /// `doctor` does not report a node that is down or out of space.
+    /// `doctor` does not name a node that has had a fault for long, or does not report missing replicas.
     MissingFinding,
-    /// `doctor` reports nothing although running nodes cannot reach each other.
-    MissingFindingAboutCut,
+    /// `doctor` names neither end of a link that has been cut or lossy for long.
+    MissingFindingAboutLink,
     WrongKeyCount,
     WrongLag,
 

@@ -67,7 +67,11 @@ impl Bootstrap {
         Ok(self.file.save(&body)?)
     }
 
-    fn load(&self) -> Result<Option<ClusterInfo>, BootstrapError> {
+    /// Returns the cached description, if there is one for this node.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read.
+    pub fn load(&self) -> Result<Option<ClusterInfo>, BootstrapError> {
         let info: Option<ClusterInfo> = self.file.load_value()?;
         Ok(info.filter(|info| info.cluster == self.cluster && info.node == self.node))
     }

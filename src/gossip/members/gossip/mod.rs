@@ -124,7 +124,7 @@ pub trait LocalState: Send + Sync {
     /// Returns the node's data ownership phase: joining, active, leaving or removed.
     fn ownership_phase(&self) -> ClusterState;
 
-    /// Returns the storage health, as inferred from the results of regular reads and writes.
+    /// Returns the health of the store.
     fn storage(&self) -> StorageHealth;
 
     /// Returns the time since the process started.
@@ -132,9 +132,6 @@ pub trait LocalState: Send + Sync {
 
     /// Waits until the node has determined whether its store was rolled back, or until `deadline`.
     fn wait_for_storage_check(&self, deadline: Instant) -> BoxFuture<'_, ()>;
-
-    /// Checks the storage health with a test write and read.
-    fn check_storage(&self) -> BoxFuture<'_, StorageHealth>;
 }
 
 /// The handle through which the rest of the node uses gossip.
@@ -207,6 +204,16 @@ pub struct Prepared {
 }
 
 impl Gossip {
+    /// Loads the files in the data directory that [`Self::prepare`] loads.
+    ///
+    /// # Errors
+    /// Fails if `prepare` would fail because of those files.
+    pub fn check_files(data_dir: &std::path::Path) -> Result<(), GossipError> {
+        SavedMembers::load(Some(data_dir))?;
+        KeyringStore::open(Some(data_dir))?;
+        Ok(())
+    }
+
     /// Loads the persisted state and creates the handle. Sends nothing and starts no tasks.
     pub fn prepare(
         views: &Arc<Views>,

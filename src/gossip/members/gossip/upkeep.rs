@@ -1,6 +1,5 @@
 //! Periodic gossip maintenance. It keeps the ownership phase, storage health and clock offset in the local member
-//! record up to date, saves the keyring, and generates a cluster's first key. Storage health is determined from the
-//! results of regular reads and writes, and from a periodic check.
+//! record up to date, saves the keyring, and generates a cluster's first key.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +17,7 @@ use crate::members::gossip::{Gossip, LocalState};
 use crate::members::views::settings_hash;
 use crate::swim::{ClusterState, Record};
 
-/// Interval between storage checks, and between checks for an empty keyring.
+/// Interval between checks for an empty keyring.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A recovery of the storage engine is published only after it has lasted this long.
 const RECOVERY_DELAY: Duration = Duration::from_secs(3);
@@ -91,8 +90,6 @@ async fn generate_missing_key(gossip: &Gossip) {
 
 /// Runs the loop that keeps the local record up to date.
 pub(crate) async fn run(local_state: Arc<dyn LocalState>, gossip: Arc<Gossip>) {
-    let mut checked = StorageHealth::Ok;
-    let mut check_at = Instant::now() + CHECK_INTERVAL;
     // Start with nothing marked as published, because the initial record may already be outdated.
     let mut published: Option<StorageHealth> = None;
     let mut better_since = None;
@@ -117,12 +114,7 @@ pub(crate) async fn run(local_state: Arc<dyn LocalState>, gossip: Arc<Gossip>) {
             gossip.send_command(DriverCommand::UpdateRecord(Box::new(move |record| ownership.apply_to(record)))).await;
         }
 
-        if Instant::now() >= check_at {
-            checked = local_state.check_storage().await;
-            check_at = Instant::now() + CHECK_INTERVAL;
-        }
-
-        let health = worse(local_state.storage(), checked);
+        let health = local_state.storage();
         if health != StorageHealth::Ok || published != Some(health) {
             gossip.env.record_activity();
         }
@@ -210,10 +202,6 @@ fn offset_from_median(mut ahead: Vec<i64>) -> i32 {
     i32::try_from(offset).unwrap_or(i32::MAX)
 }
 
-fn worse(one: StorageHealth, other: StorageHealth) -> StorageHealth {
-    if one.rank() >= other.rank() { one } else { other }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -229,16 +217,5 @@ mod tests {
         assert_eq!(offset_from_median(vec![-HOUR, -HOUR + 5]), 3_599_995, "the fast node sees the full offset");
         assert_eq!(offset_from_median(vec![HOUR]), -1_800_000, "each of two nodes sees half of the offset");
         assert_eq!(offset_from_median(vec![i64::MIN, i64::MIN]), i32::MAX);
-    }
-
-    #[test]
-    fn worse_follows_health_rank() {
-        for (index, health) in StorageHealth::ALL.into_iter().enumerate() {
-            assert_eq!(usize::from(health.rank()), index);
-            assert_eq!(
-                (worse(health, StorageHealth::Ok), worse(StorageHealth::Down, health)),
-                (health, StorageHealth::Down)
-            );
-        }
     }
 }

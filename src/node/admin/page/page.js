@@ -3,7 +3,7 @@
 
 const POLL_INTERVAL_MS = 5000;
 const SVG = "http://www.w3.org/2000/svg";
-const CHART = { width: 420, height: 150, left: 44, right: 6, bottom: 20, top: 8 };
+const CHART = { width: 420, height: 150, left: 58, right: 6, bottom: 20, top: 8 };
 // The length of one sample. A chart with at most DOTS_MAX samples marks each of them with a dot.
 const SAMPLE_S = 30;
 const DOTS_MAX = 20;
@@ -68,7 +68,7 @@ const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? mak
 
 // Each chart has a title, a unit and its lines. Each line has a name, a colour, a dotted flag and a value accessor.
 const CHARTS = [
-  ["Operations per second", "", [
+  ["Operations per second", "/s", [
     ["reads", "blue", false, (part) => part.gets_per_s],
     ["writes", "orange", false, (part) => part.puts_per_s],
     ["scans", "purple", false, (part) => part.scans_per_s],
@@ -101,7 +101,7 @@ function chart([title, unit, lines], hour) {
   for (const part of [0, 0.5, 1]) {
     svg.append(
       draw("line", { class: "grid", x1: left, x2: width, y1: y(part * max), y2: y(part * max) }),
-      draw("text", { x: left - 6, y: y(part * max) + 4, "text-anchor": "end" }, short(part * max)),
+      draw("text", { x: left - 6, y: y(part * max) + 4, "text-anchor": "end" }, `${short(part * max)}${unit}`),
     );
   }
   for (const [ago, anchor] of [[span, "start"], [span / 2, "middle"], [0, "end"]]) {

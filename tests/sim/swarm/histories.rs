@@ -1,7 +1,8 @@
 //! Random histories of a cluster's membership. A cluster of one or three founders grows, loses members and disks, and
 //! collects garbage, and removed members boot again. After each event, reads must match a sequential model.
 //!
-//! The swarm combines one ownership change with many faults. These runs combine many changes with no other fault.
+//! A [`Plan`](super::plan::Plan) combines one ownership change with many faults. These seeds combine many changes with no
+//! other fault.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,0 +1,64 @@
+//! Checks whether a node would start, by loading its files with the functions that startup uses. The node may be
+//! running. Like startup, the check sets a corrupt state file aside, but it changes nothing else.
+
+use std::path::Path;
+use std::{fs, io};
+
+use anyhow::Context as _;
+use dynamomini_config::NodeConfig;
+use dynamomini_config::node::EngineConfig;
+use dynamomini_gossip::members::gossip::Bootstrap;
+use dynamomini_gossip::members::keys;
+use dynamomini_node::Node;
+use dynamomini_storage::check_embedded_store;
+use rustix::fs::Access;
+
+use crate::{LOCK, TREES_FILE, founding, parts, redis};
+
+/// Returns the errors with which a node would fail to start although its configuration is valid.
+pub fn check(config: &NodeConfig) -> Vec<anyhow::Error> {
+    let results = [
+        redis::load_users(config).map(drop),
+        parts::store_config(config).map(drop),
+        founding::check(config),
+        check_data_dir(config),
+    ];
+    results.into_iter().filter_map(Result::err).collect()
+}
+
+fn check_data_dir(config: &NodeConfig) -> anyhow::Result<()> {
+    let data_dir = &config.data_dir;
+    for path in [data_dir.join(LOCK), data_dir.join(TREES_FILE), config.store_dir()] {
+        check_access(&path)?;
+    }
+    keys::load(data_dir)?;
+
+    let cached = Bootstrap::new(data_dir, &config.cluster, &config.name).load()?;
+    let cluster = if config.members.is_empty() { cached } else { Some(parts::configured_cluster(config)) };
+    // A node that has never reached a seed has no further state.
+    let Some(cluster) = cluster else { return Ok(()) };
+    if config.storage.engine == EngineConfig::Embedded {
+        check_embedded_store(&config.store_dir(), &parts::store_identity(&cluster))?;
+    }
+    Ok(Node::check(cluster, data_dir)?)
+}
+
+/// Checks that this user can read and write a file, or a directory and its contents. A missing path passes.
+fn check_access(path: &Path) -> anyhow::Result<()> {
+    let describe =
+        || format!("this user cannot read and write {}; give the data directory to the node's user", path.display());
+    match rustix::fs::access(path, Access::READ_OK | Access::WRITE_OK).map_err(io::Error::from) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        result => result.with_context(describe)?,
+    }
+    if path.is_dir() {
+        for entry in fs::read_dir(path).with_context(describe)? {
+            let entry = entry.with_context(describe)?;
+            // The store may be the root of a file system.
+            if entry.file_name() != "lost+found" {
+                check_access(&entry.path())?;
+            }
+        }
+    }
+    Ok(())
+}
