@@ -316,7 +316,11 @@ impl BatchRunner {
             return None;
         }
 
-        let attempt = if running.request.is_overdue(index, now) {
+        // A long script has started in time if it only runs again with the keys that it has missed.
+        let has_started =
+            || now < running.request.deadline && environment.draft.lock().batch.transaction.has_run_long();
+        let attempt = if running.request.is_overdue(index, now) && !has_started() {
+            environment.draft.lock().batch.transaction = TransactionState::default();
             let text = "timed out waiting for earlier transactions in the atomic namespace".to_owned();
             Attempt::failed(ServeError::Overloaded(text))
         } else {

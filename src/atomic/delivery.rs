@@ -105,7 +105,8 @@ impl Delivery {
     ) -> Result<BundleReply, ServeError> {
         let coordinator = &self.coordinator;
         let mut backoff = Backoff::new(BACKOFF.0, BACKOFF.1);
-        let retry_until = deadline.min(Instant::now() + RETRY_TIMEOUTS * coordinator.timeouts.replica);
+        let retry_until =
+            start_deadline(bundle, deadline).min(Instant::now() + RETRY_TIMEOUTS * coordinator.timeouts.replica);
         let verb = if bundle.may_write() { Verb::Write } else { Verb::Read };
         let mut attempts = self.plan_attempts(place, bundle, deadline);
         let mut layout_retries = 0;
@@ -125,6 +126,7 @@ impl Delivery {
                         biased;
                         reply = late_reply(&mut abandoned, verb) => Ok(reply),
                         result = &mut response => result.map(BundleReply::into_plain),
+                        error = self.watch_overtime(node, bundle, deadline) => Err(sequencer_error(&view, node, error)),
                         error = self.watch(node, bundle, limit) => {
                             if self.may_continue(place, node, bundle) {
                                 abandoned = Some(response);
@@ -165,6 +167,11 @@ impl Delivery {
             } else {
                 backoff.next(&mut coordinator.env.rng("backoff"))
             };
+            // A busy owner gives up just before the deadline. Another one would only abort the batch that keeps it busy.
+            let is_too_late = Instant::now() + coordinator.timeouts.replica / 4 >= start_deadline(bundle, deadline);
+            if is_too_late && error.may_have_applied() {
+                return Err(error);
+            }
             if Instant::now() + delay + BACKOFF.0 >= retry_until || coordinator.env.is_stopping() {
                 return Err(error);
             }
@@ -182,7 +189,7 @@ impl Delivery {
         let coordinator = &self.coordinator;
         let owners: SmallVec<[NodeId; 3]> = place.owners(&coordinator.view()).read.into();
         let has_one_owner = owners.len() == 1;
-        let mut attempts = Attempts::new(owners, deadline);
+        let mut attempts = Attempts::new(owners, start_deadline(bundle, deadline));
         attempts.may_run_long = has_one_owner || bundle.wait.is_some();
         // An attempt that has too little time to finish would only compete with the previous one.
         attempts.time_min = coordinator.timeouts.replica;
@@ -245,6 +252,18 @@ impl Delivery {
             error = self.probe_owner(node, bundle, TimeLimit::Unlimited) => error,
             error = out_of_time => error,
         }
+    }
+
+    /// Completes only if a bundle is in its overtime, and its owner makes no progress.
+    async fn watch_overtime(&self, node: NodeId, bundle: &Bundle, deadline: Instant) -> PeerError {
+        if bundle.overtime().is_zero() {
+            return std::future::pending().await;
+        }
+        sleep_until(start_deadline(bundle, deadline)).await;
+        while Box::pin(self.is_progressing(node, bundle)).await {
+            sleep(self.coordinator.timeouts.replica / 2).await;
+        }
+        failover::abandon(&self.coordinator, node, Stall::OutOfTime)
     }
 
     /// Probes an owner, and completes only if it is abandoned for not responding.
@@ -322,7 +341,9 @@ impl Delivery {
 
         let is_poll = bundle.is_poll();
         // The lease of a waiter ends soon after its sender fails to repeat it.
-        let lease = if bundle.wait.is_some() { deadline.min(Instant::now() + 3 * POLL_TIME) } else { deadline };
+        let has_lease = bundle.wait.is_some();
+        let new_lease = || if has_lease { deadline.min(Instant::now() + 3 * POLL_TIME) } else { deadline };
+        let mut lease = new_lease();
         // A repeated bundle has probably failed at the preferred owner, so it first gets a chance here.
         let is_contended = !bundle.is_repeated && coordinator.is_contended(&place.register);
         let mut contention = if is_contended { Contention::Recent } else { Contention::None };
@@ -349,6 +370,7 @@ impl Delivery {
 
             wait_for_evictions(coordinator, place, &bundle, deadline).await;
             let id = bundle.id();
+            let copy = (has_lease && !is_poll).then(|| bundle.clone());
             let (respond, response) = oneshot::channel();
             let respond = Some(respond);
             self.enqueue(place, Request { bundle, deadline: lease, respond, deferrals: 0, permit: permit.take() })?;
@@ -358,6 +380,14 @@ impl Delivery {
                 () = sleep(POLL_TIME), if is_poll => return Ok(BundleReply::Waiting),
                 () = sleep_until(lease) => None,
             };
+            // The sender would repeat the bundle at another owner, whose sequencer would abort a long script of this one.
+            if let Some(copy) = copy.filter(|_| response.is_none() && lease <= Instant::now() && lease < deadline)
+                && self.progress.includes(&id)
+            {
+                bundle = copy;
+                lease = new_lease();
+                continue;
+            }
             match response.ok_or_else(|| no_response(&view, coordinator.id))? {
                 Response::Reply(reply) => {
                     if let Ok(BundleReply::Done(outcomes) | BundleReply::Recorded(outcomes)) = &reply
@@ -457,6 +487,11 @@ async fn late_reply(abandoned: &mut Option<PendingReply<'_>>, verb: Verb) -> Bun
         }
     }
     std::future::pending().await
+}
+
+/// Returns the time after which no transaction of a bundle may start.
+fn start_deadline(bundle: &Bundle, deadline: Instant) -> Instant {
+    deadline.checked_sub(bundle.overtime()).unwrap_or(deadline)
 }
 
 fn trace_id(bundle: &Bundle) -> TraceId {

@@ -1,6 +1,7 @@
 //! Serves the requests that ordinary namespaces have too, by turning them into transactions.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use dynamomini_coordinator::get::{collect_within_limit, to_get_result};
 use dynamomini_coordinator::key_write::KeyWrite;
@@ -46,7 +47,8 @@ impl AtomicNamespaces {
             coordinator.meters.gets.count(keys.len());
             let read = |key: &Blob| {
                 let location = coordinator.locator.locate(&keyspace, key);
-                let outcome = atomic.submit_for(client, &namespace, Transaction::Get(key.clone()), deadline);
+                let outcome =
+                    atomic.submit_for(client, &namespace, Transaction::Get(key.clone()), deadline, Duration::ZERO);
                 async move {
                     let Output::Entry(entry) = outcome.await? else { return Err(unexpected_output()) };
                     // The sequencer has decided that the value has not expired.
@@ -85,7 +87,16 @@ impl AtomicNamespaces {
                 else {
                     return Err(unexpected_output());
                 };
-                Ok((context, self.submit_for(client, &namespace, Transaction::Put(key, Box::new(write)), deadline)))
+                Ok((
+                    context,
+                    self.submit_for(
+                        client,
+                        &namespace,
+                        Transaction::Put(key, Box::new(write)),
+                        deadline,
+                        Duration::ZERO,
+                    ),
+                ))
             });
             writes.push(async move {
                 let (mut context, outcome) = submitted?;

@@ -331,7 +331,14 @@ impl Sequencer {
                 Pause::Done => break,
                 Pause::Load { required } => {
                     let started = Instant::now();
-                    self.load(&storage, required).await?;
+                    if self.draft.lock().batch.transaction.has_run_long() {
+                        // Another owner would have to repeat the script as well as the load.
+                        let progress = self.progress.clone();
+                        let place = self.place.clone();
+                        Box::pin(progress.during(&place.namespace, self.load(&storage, required))).await?;
+                    } else {
+                        self.load(&storage, required).await?;
+                    }
                     last_read_time = started.elapsed();
                     if fitness(&coordinator, coordinator.id) == Fitness::Healthy {
                         self.progress.record_load(&self.place.namespace, last_read_time);

@@ -156,6 +156,8 @@ struct Queued {
     client: u64,
     transaction: Transaction,
     deadline: Instant,
+    /// The further time for a transaction that has started by its deadline, as long as its sequencer makes progress.
+    overtime: Duration,
     respond: oneshot::Sender<Outcome>,
     /// The size that a sequencer has reported when it withheld the transaction.
     withheld_bytes: usize,
@@ -263,16 +265,18 @@ impl AtomicNamespaces {
         transaction: Transaction,
         deadline: Instant,
     ) -> impl Future<Output = Outcome> + Send + use<> {
-        self.submit_for(INTERNAL_CLIENT, namespace, transaction, deadline)
+        self.submit_for(INTERNAL_CLIENT, namespace, transaction, deadline, Duration::ZERO)
     }
 
     /// Queues a transaction at once, and returns a future for its outcome. Transactions with the same `client` run in order.
+    /// A transaction that has started by `deadline` may take `overtime` longer, which is meant for scripts.
     pub fn submit_for(
         self: &Arc<Self>,
         client: u64,
         namespace: &Namespace,
         transaction: Transaction,
         deadline: Instant,
+        overtime: Duration,
     ) -> impl Future<Output = Outcome> + Send + use<> {
         let may_write = transaction.may_write();
         let (respond, outcome) = oneshot::channel();
@@ -281,13 +285,13 @@ impl AtomicNamespaces {
                 let text = format!("{} transactions are waiting for namespace {namespace}", limits::ATOMIC_QUEUED_MAX);
                 return Err(ServeError::Overloaded(text));
             }
-            outbox.queue.push_back(Queued { client, transaction, deadline, respond, withheld_bytes: 0 });
+            outbox.queue.push_back(Queued { client, transaction, deadline, overtime, respond, withheld_bytes: 0 });
             self.start_sending(outbox);
             Ok(())
         });
         async move {
             queued??;
-            let Ok(Ok(outcome)) = timeout_at(deadline, outcome).await else {
+            let Ok(Ok(outcome)) = timeout_at(deadline + overtime, outcome).await else {
                 let text = "timed out waiting for the sequencer of the atomic namespace".to_owned();
                 return Err(if may_write { ServeError::Uncertain(text) } else { ServeError::Unavailable(text) });
             };
@@ -395,7 +399,7 @@ impl AtomicNamespaces {
                 outbox.bulk_bundles += usize::from(bulk_bytes > 0);
                 outbox.bulk_bundles > 0
             };
-            let Some(deadline) = taken.iter().map(|queued| queued.deadline).max() else { continue };
+            let Some(deadline) = taken.iter().map(|queued| queued.deadline + queued.overtime).max() else { continue };
 
             let transactions =
                 taken.iter().map(|queued| (queued.transaction.clone(), millis(deadline - queued.deadline)));

@@ -1,4 +1,4 @@
-//! Exports the values of one namespace, from a cluster or from a backup, as JSON lines or as a Redis dump.
+//! Exports the values of namespaces, from a cluster or from a backup, as JSON lines or as a Redis dump.
 
 use std::io::{ErrorKind, Write};
 use std::sync::Arc;
@@ -53,6 +53,14 @@ impl<'w> Exporter<'w> {
     pub fn new(output: &'w mut dyn Write, format: ExportFormat) -> Self {
         let dump = (format == ExportFormat::Rdb).then(rdb::Writer::default);
         Self { output, dump, buffer: Vec::new(), report: ExportReport::default() }
+    }
+
+    /// Makes the following keys of a Redis dump belong to this database.
+    pub fn select_database(&mut self, number: u64) {
+        // A dump starts in database 0.
+        if let Some(dump) = self.dump.as_mut().filter(|_| number > 0) {
+            dump.select_database(number);
+        }
     }
 
     /// Scans a namespace with the read quorum `r`, and exports the keys that start with `prefix`.

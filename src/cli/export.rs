@@ -1,5 +1,6 @@
 //! `dynamomini export`: writes keys and values as JSON lines or as a Redis dump.
 
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
@@ -8,6 +9,7 @@ use dynamomini_backup::export::{ExportFormat, ExportReport, Exporter};
 use dynamomini_backup::namespaces;
 use dynamomini_backup::reader::{BackupReader, ReadOptions};
 use dynamomini_common::escape::join;
+use dynamomini_model::types::Namespace;
 use serde_json::json;
 
 use crate::backup::{describe_sources, warn_if_partial};
@@ -28,6 +30,7 @@ were in the backup, even if they have since been deleted from the cluster.
 Examples:
   dynamomini export all.jsonl
   dynamomini export dump.rdb --namespace sessions
+  dynamomini export dump.rdb --all-databases
   dynamomini export --prefix cart: | jq -r .key
   dynamomini export --backup backups --prefix cart: | dynamomini import -"
 )]
@@ -41,6 +44,13 @@ pub(crate) struct Args {
     /// Write a Redis dump, regardless of the file name.
     #[arg(long)]
     rdb: bool,
+    /// Write all Redis databases into one Redis dump: the client's namespace as database 0, redis-db1 as database 1,
+    /// and so on.
+    #[arg(long)]
+    all_databases: bool,
+    /// The value of the nodes' setting redis.databases, if they have one.
+    #[arg(long, value_name = "NAMESPACES", value_delimiter = ',', requires = "all_databases")]
+    databases: Vec<Namespace>,
     /// Read the keys from this backup directory or backup file.
     #[arg(long, value_name = "DIR")]
     backup: Option<PathBuf>,
@@ -59,9 +69,9 @@ pub(crate) struct Args {
 
 impl Args {
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let Self { file, prefix, rdb, backup, run, force, encoding, connect } = self;
+        let Self { file, prefix, rdb, all_databases, databases: listed, backup, run, force, encoding, connect } = self;
         let prefix = encoding.decode(&prefix)?;
-        let is_rdb = rdb || file.extension().is_some_and(|extension| extension == "rdb");
+        let is_rdb = rdb || all_databases || file.extension().is_some_and(|extension| extension == "rdb");
         let format = if is_rdb { ExportFormat::Rdb } else { ExportFormat::JsonLines };
 
         let mut out_file = (file != Path::new("-")).then(|| OutFile::create_private(&file)).transpose()?;
@@ -72,43 +82,95 @@ impl Args {
         };
         let mut exporter = Exporter::new(writer, format);
         let is_namespace_explicit = connect.namespace()?.is_some();
-        let (namespace, mut others) = if let Some(path) = backup {
+        let select = |namespace: &Namespace, existing: &[Namespace]| {
+            select_databases(namespace, &listed, if all_databases { existing } else { &[] })
+        };
+        let (databases, mut others) = if let Some(path) = backup {
             context.init_logging()?;
-            let namespace = connect.configured_namespace()?;
             warn_if_partial(&path);
-            let mut reader =
-                BackupReader::open(&path, ReadOptions { number: run, namespace: Some(&namespace), force })?;
-            exporter.add_backup(&mut reader, &namespace, &prefix, context.env.wall_ms())?;
-            if !context.output.is_json() || !reader.corruptions.is_empty() {
-                output::note(describe_sources(&reader).trim_end());
+            let open = |namespace: &Namespace| {
+                BackupReader::open(&path, ReadOptions { number: run, namespace: Some(namespace), force })
+            };
+            let first = listed.first().cloned().map_or_else(|| connect.configured_namespace(), Ok)?;
+            let reader = open(&first)?;
+            let existing = reader.chosen.first().map(|chosen| chosen.backup.manifest.metadata.namespaces.clone());
+            let existing = existing.unwrap_or_default();
+            let databases = select(&first, &existing);
+            let mut first_reader = Some(reader);
+            for (number, namespace) in &databases {
+                let mut reader = first_reader.take().map_or_else(|| open(namespace), Ok)?;
+                exporter.select_database(*number);
+                exporter.add_backup(&mut reader, namespace, &prefix, context.env.wall_ms())?;
+                if !context.output.is_json() || !reader.corruptions.is_empty() {
+                    output::note(describe_sources(&reader).trim_end());
+                }
             }
-            let others = reader.chosen.first().map(|chosen| chosen.backup.manifest.metadata.namespaces.clone());
-            (namespace, others.unwrap_or_default())
+            (databases, existing)
         } else {
             connect.run(context, async |client, config| {
-                namespaces::require_source(client, &config.namespace)?;
-                exporter.add_cluster(client, &config.namespace, prefix, config.r).await?;
-                Ok((config.namespace.clone(), namespaces::existing(client)))
+                let existing = namespaces::existing(client);
+                let databases = select(&config.namespace, &existing);
+                for namespace in databases.values() {
+                    namespaces::require_source(client, namespace)?;
+                }
+                for (number, namespace) in &databases {
+                    exporter.select_database(*number);
+                    exporter.add_cluster(client, namespace, prefix.clone(), config.r).await?;
+                }
+                Ok((databases, existing))
             })?
         };
-        others.retain(|other| *other != namespace);
+        others.retain(|other| !databases.values().any(|exported| exported == other));
 
         let ExportReport { keys, keys_with_dropped_siblings, is_cut_short } = exporter.finish()?;
         if keys_with_dropped_siblings > 0 {
             let affected = output::count(keys_with_dropped_siblings, "key");
             output::note(&format!("exported only the latest sibling of {affected}"));
         }
-        if !is_namespace_explicit && !others.is_empty() && !context.output.is_json() {
-            output::note(&format!("exported only namespace {namespace}; use --namespace to export {}", join(&others)));
+        if (all_databases || !is_namespace_explicit) && !others.is_empty() && !context.output.is_json() {
+            let exported = join(databases.values());
+            let flag = if all_databases { "--databases" } else { "--namespace" };
+            output::note(&format!("exported only namespace {exported}; use {flag} to export {}", join(&others)));
         }
         // Print no summary if the export went to standard output, because the summary would be mixed into the data.
         let Some(out_file) = out_file else { return Ok(()) };
         ensure!(!is_cut_short, "failed to write {}: the reader closed the pipe", file.display());
         out_file.finish()?;
         let value = json!({
-            "done": true, "keys": keys, "several": keys_with_dropped_siblings, "namespace": namespace,
-            "other_namespaces": others,
+            "done": true, "keys": keys, "several": keys_with_dropped_siblings, "namespace": databases.get(&0),
+            "other_namespaces": others, "database_namespaces": databases,
         });
         context.output.print(&value, |_| format!("{} exported to {}\n", output::count(keys, "key"), file.display()))
+    }
+}
+
+/// Returns the namespace of each database to export. Database 0 is `namespace`, unless `listed` names the first databases.
+/// The later ones are those of the `existing` namespaces that the Redis listener creates on demand.
+fn select_databases(namespace: &Namespace, listed: &[Namespace], existing: &[Namespace]) -> BTreeMap<u64, Namespace> {
+    let mut databases: BTreeMap<u64, Namespace> = (0..).zip(listed.iter().cloned()).collect();
+    databases.entry(0).or_insert_with(|| namespace.clone());
+    for name in existing {
+        let number = name.as_str().strip_prefix(Namespace::REDIS_DATABASE_PREFIX).and_then(|text| text.parse().ok());
+        if let Some(number) = number.filter(|number| Namespace::of_redis_database(*number) == *name) {
+            databases.entry(number).or_insert_with(|| name.clone());
+        }
+    }
+    databases
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn listed_databases_take_precedence() {
+        let names = |text: &str| text.split_whitespace().map(|name| Namespace::new(name).unwrap()).collect::<Vec<_>>();
+        let existing = names("default other redis-db1 redis-db07 redis-db12");
+        let select = |listed: &str| {
+            let databases = select_databases(&Namespace::default(), &names(listed), &existing);
+            join(databases.iter().map(|(number, name)| format!("{number}={name}")))
+        };
+        assert_eq!(select(""), "0=default, 1=redis-db1, 12=redis-db12");
+        assert_eq!(select("other default"), "0=other, 1=default, 12=redis-db12");
     }
 }

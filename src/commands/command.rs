@@ -21,6 +21,8 @@ use crate::update::{KeyState, OnKeys, ParsePut, ParseUpdate, Read, ReadAll, Stor
 
 /// The name of the setting that selects the keyspace events.
 pub const KEYSPACE_EVENTS: &str = "notify-keyspace-events";
+/// The name under which `CONFIG` has the time limit of scripts.
+pub const SCRIPT_TIMEOUT: &str = "script-timeout-ms";
 
 /// The key positions as `(first, last, step)`, where a negative `last` counts from the end.
 ///
@@ -161,8 +163,8 @@ pub enum SessionCommand {
 /// The listener's procedures for commands that need the node, or that take several requests in an ordinary namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Handler {
-    /// Runs only the subcommand `LIST`. See [`Command::waits_for_nodes`].
-    ClientList,
+    /// Runs only the subcommands `LIST` and `KILL`. See [`Command::waits_for_nodes`].
+    Client,
     Cluster,
     /// Runs only a `CONFIG SET` of the keyspace events.
     ConfigSet,
@@ -323,9 +325,10 @@ impl Command {
     /// Checks whether a call waits for other nodes in its [`Handler`], although the rest of its row is immediate.
     pub fn waits_for_nodes(&self, args: &[Bytes]) -> bool {
         match (self.handler, args) {
-            (Some(Handler::ClientList), [_, subcommand, ..]) => is(subcommand, "list"),
+            (Some(Handler::Client), [_, subcommand, ..]) => is(subcommand, "list") || is(subcommand, "kill"),
             (Some(Handler::ConfigSet), [_, subcommand, pairs @ ..]) => {
-                is(subcommand, "set") && pairs.iter().step_by(2).any(|name| is(name, KEYSPACE_EVENTS))
+                is(subcommand, "set")
+                    && pairs.iter().step_by(2).any(|name| is(name, KEYSPACE_EVENTS) || is(name, SCRIPT_TIMEOUT))
             }
             _ => false,
         }

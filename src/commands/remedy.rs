@@ -1,14 +1,14 @@
 //! The advice for errors that an atomic namespace would cure.
 
-/// Appends the commands that make a namespace atomic to a message that recommends an atomic namespace.
+/// Expands to the advice to make a namespace atomic, optionally followed by an alternative.
 #[macro_export]
-macro_rules! with_atomic_remedy {
-    ($text:literal) => {
-        concat!(
-            $text,
-            " (`dynamomini namespace set NAME --atomic true`, or `--atomic` for a new cluster from `dev` or `init`)"
-        )
+macro_rules! atomic_remedy {
+    () => {
+        "make the namespace atomic (`dev --atomic`, `init --atomic`, or `dynamomini namespace set NAME --atomic true`)"
+    };
+    ($alternative:literal) => {
+        concat!($crate::atomic_remedy!(), ", or ", $alternative)
     };
 }
 
-pub const MAKE_ATOMIC: &str = with_atomic_remedy!("make the namespace atomic");
+pub const MAKE_ATOMIC: &str = atomic_remedy!();

@@ -8,7 +8,7 @@ use dynamomini_model::collection::CollectionError;
 use dynamomini_wire::error::{ErrorCode, ServeError};
 
 use crate::remedy::MAKE_ATOMIC;
-use crate::{limits, with_atomic_remedy};
+use crate::{atomic_remedy, limits};
 
 /// The reply to a command.
 #[derive(Debug, Clone, PartialEq)]
@@ -85,7 +85,7 @@ impl CommandError {
         kind: ErrorKind::Uncertain,
     };
     pub const STREAM_NEEDS_ATOMIC: Self =
-        Self::from_static(with_atomic_remedy!("ERR the value is a stream, which needs an atomic namespace"));
+        Self::from_static(concat!("ERR the value is a stream, which needs an atomic namespace; ", atomic_remedy!()));
     pub(crate) const OUT_OF_RANGE: Self = Self::from_static("ERR index out of range");
 
     pub const fn from_static(text: &'static str) -> Self {

@@ -23,7 +23,8 @@ const IGNORED_FLAGS: [&str; 4] = ["allow-oom", "allow-stale", "no-cluster", "all
 
 /// The services that scripts need from the node that runs them.
 pub trait ScriptRuntime: Send + Sync {
-    fn limits(&self) -> ScriptLimits;
+    /// Returns the limits of a script in an atomic or an ordinary namespace.
+    fn limits(&self, is_atomic: bool) -> ScriptLimits;
 
     /// Calls `attempt` with the number of bytes that a script may use. If the attempt is aborted for lack of memory and
     /// more can be found, calls it once more.
@@ -118,7 +119,8 @@ pub fn abort_error(reason: Abort, limits: ScriptLimits, other_key: Option<&[u8]>
 
     let problem = match reason {
         Abort::Time => {
-            format!("exceeded its time limit of {} ms (redis.script_timeout_ms)", limits.timeout.as_millis())
+            let limit = limits.timeout.as_millis();
+            format!("exceeded its time limit of {limit} ms (redis.script_timeout_ms, or CONFIG SET script-timeout-ms)")
         }
         Abort::Memory => format!("exceeded its memory limit of {} MiB (redis.script_memory_mib)", limits.memory >> 20),
         Abort::Output => {
@@ -128,8 +130,7 @@ pub fn abort_error(reason: Abort, limits: ScriptLimits, other_key: Option<&[u8]>
         Abort::OtherKey => {
             let key = other_key.unwrap_or_default();
             format!(
-                "used a second key, '{}'; different keys have different owners, even with hash tags, so keep the \
-                 script's data in one key, or {MAKE_ATOMIC}",
+                "used a second key, '{}'; {MAKE_ATOMIC}, or keep the script's data in one key",
                 key[..key.len().min(KEY_SHOWN)].escape_ascii()
             )
         }

@@ -89,7 +89,7 @@ impl ScriptRunner {
             }
             result = self.attempt(executor, index, &parsed, seed, memory);
             used_time = self.earlier_time + self.stopwatch.elapsed();
-            if self.report.abort == Some(Abort::Memory) && memory < runtime.limits().memory {
+            if self.report.abort == Some(Abort::Memory) && memory < runtime.limits(S::HAS_ALL_KEYS).memory {
                 result = Err(NODE_OUT_OF_MEMORY);
             }
             self.report.abort
@@ -134,7 +134,7 @@ impl ScriptRunner {
             other_key: None,
         }));
 
-        let limit = executor.storage.script_timeout(self.runtime.limits().timeout);
+        let limit = executor.storage.script_timeout(self.runtime.limits(S::HAS_ALL_KEYS).timeout);
         let timeout = limit.saturating_sub(self.earlier_time + self.stopwatch.elapsed());
         let outcome = lua::run(Invocation {
             source,
@@ -170,7 +170,7 @@ impl ScriptRunner {
                 executor.storage.roll_back(&host.savepoint);
                 self.report.abort = Some(reason);
                 self.report.first_key = host.other_key.clone().filter(|_| !host.has_used_key).map(Blob);
-                Err(script::abort_error(reason, self.runtime.limits(), host.other_key.as_deref()))
+                Err(script::abort_error(reason, self.runtime.limits(S::HAS_ALL_KEYS), host.other_key.as_deref()))
             }
         }
     }

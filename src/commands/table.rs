@@ -183,7 +183,7 @@ pub static COMMANDS: &[Command] = &[
     blocks("bzmpop", -5, (0, 2, 0), BlockingForm::MultiPop, joins::zmpop).events(events::mpop),
     blocks("bzpopmax", -3, (1, -2, 1), BlockingForm::Pop, blocking::bzpopmax).with(NoScript).event("zpopmax"),
     blocks("bzpopmin", -3, (1, -2, 1), BlockingForm::Pop, blocking::bzpopmin).with(NoScript).event("zpopmin"),
-    immediate("client", -2, SessionCommand::Client).via(Handler::ClientList).subcommands(subcommands::CLIENT),
+    immediate("client", -2, SessionCommand::Client).via(Handler::Client).subcommands(subcommands::CLIENT),
     listener("cluster", -2, Handler::Cluster).subcommands(subcommands::CLUSTER),
     immediate("command", -1, SessionCommand::Describe).subcommands(subcommands::COMMAND),
     immediate("config", -2, SessionCommand::Config).via(Handler::ConfigSet).subcommands(subcommands::CONFIG),

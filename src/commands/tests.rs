@@ -37,12 +37,12 @@ const NOW_MS: u64 = 1_000_000;
 struct FixedRuntime;
 
 impl ScriptRuntime for FixedRuntime {
-    fn limits(&self) -> ScriptLimits {
+    fn limits(&self, _: bool) -> ScriptLimits {
         ScriptLimits { memory: 1 << 20, timeout: Duration::from_secs(60) }
     }
 
     fn with_memory(&self, attempt: &mut dyn FnMut(usize) -> Option<Abort>) {
-        attempt(self.limits().memory);
+        attempt(self.limits(true).memory);
     }
 
     fn start(&self) -> Arc<AtomicBool> {

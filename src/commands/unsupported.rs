@@ -4,6 +4,8 @@ use crate::args::is;
 use crate::remedy::MAKE_ATOMIC;
 use crate::reply::CommandError;
 
+/// Separates the need for an atomic namespace from the alternative in an ordinary one.
+const ELSEWHERE: &str = "; elsewhere, ";
 const BLOCKING: &str = "blocking commands need an atomic namespace; elsewhere, poll with LPOP or ZPOPMIN";
 const STREAMS: &str = "streams need an atomic namespace";
 
@@ -56,14 +58,16 @@ pub(crate) const UNSUPPORTED: &[(&[&str], &str)] = &[
 pub fn error(name: &[u8]) -> CommandError {
     let reason = reason_for(name).unwrap_or(MAKE_ATOMIC);
     let name = String::from_utf8_lossy(name).to_uppercase();
+    let advice = match reason.split_once(ELSEWHERE) {
+        Some((need, alternative)) => format!("{need}; {MAKE_ATOMIC}, or {alternative}"),
+        None if reason == STREAMS => format!("{reason}; {MAKE_ATOMIC}"),
+        None => reason.to_owned(),
+    };
     match &*name {
-        "RPOPLPUSH" | "LMOVE" | "MSETNX" => {
-            CommandError::cross_slot(format!("{name} is not supported on several keys: {reason}; or {MAKE_ATOMIC}"))
+        "RPOPLPUSH" | "LMOVE" | "MSETNX" | "SMOVE" => {
+            CommandError::cross_slot(format!("{name} is not supported: {advice}"))
         }
-        "SMOVE" => CommandError::cross_slot(format!("{name} is not supported: {reason}; or {MAKE_ATOMIC}")),
-        _ if reason == STREAMS => CommandError::err(format!("{name} is not supported: {reason}; {MAKE_ATOMIC}")),
-        _ if reason == BLOCKING => CommandError::err(format!("{name} is not supported: {reason}; or {MAKE_ATOMIC}")),
-        _ => CommandError::err(format!("{name} is not supported: {reason}")),
+        _ => CommandError::err(format!("{name} is not supported: {advice}")),
     }
 }
 

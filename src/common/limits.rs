@@ -10,6 +10,8 @@ use std::time::Duration;
 
 /// Maximum length of a key.
 pub const KEY_MAX: usize = 4 * 1024;
+/// Maximum time limit of a Lua script, in milliseconds.
+pub const SCRIPT_TIMEOUT_MS_MAX: u64 = 120_000;
 /// Maximum length of a value.
 pub const VALUE_MAX: usize = 8 * 1024 * 1024;
 /// Maximum number of members in a collection. A collection is stored as one value.

@@ -32,6 +32,8 @@ pub struct RedisListener {
     pub ordered_pipelines: bool,
     /// Whether subscribers are disconnected when they may have missed a message.
     pub disconnects_at_gap: bool,
+    /// Whether a client is disconnected instead of getting an error while an atomic namespace is unavailable.
+    pub disconnects_in_outage: bool,
     /// The master name for Sentinel clients, if the node answers them.
     pub sentinel_name: Option<String>,
 }
@@ -76,6 +78,7 @@ pub(super) fn build(merged: &mut MergedSettings) -> Option<RedisListener> {
         tls,
         ordered_pipelines,
         disconnects_at_gap: merged.text("redis.missed_messages") == Some("disconnect"),
+        disconnects_in_outage: mode == RedisMode::Standalone && merged.text("redis.outages") == Some("disconnect"),
         sentinel_name: merged.text("redis.sentinel_name").map(str::to_owned),
     })
 }

@@ -54,8 +54,8 @@ pub struct NodeConfig {
     pub redis: Option<RedisListener>,
     /// The rate limits for clients and namespaces.
     pub rate_limits: RateLimits,
-    /// The maximum running time of a Lua script.
-    pub script_timeout: Duration,
+    /// The maximum running time of a Lua script, unless the defaults apply.
+    pub script_timeout: Option<Duration>,
     /// The maximum memory of a Lua script in bytes.
     pub script_memory: usize,
     /// The node's TLS files.
@@ -291,7 +291,7 @@ pub(crate) fn build(merged: &mut MergedSettings) -> Option<NodeConfig> {
         namespaces,
         redis,
         rate_limits: rate_limits::build(merged),
-        script_timeout: millis(merged, "redis.script_timeout_ms"),
+        script_timeout: merged.get("redis.script_timeout_ms").map(|_| millis(merged, "redis.script_timeout_ms")),
         script_memory: usize::try_from(merged.number("redis.script_memory_mib") << 20).ok()?,
         tls: tls?,
         crl: merged.path("tls.crl"),

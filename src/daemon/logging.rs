@@ -7,7 +7,7 @@ use std::sync::Arc;
 use anyhow::{Context, anyhow};
 use dynamomini_config::node::LogConfig;
 use dynamomini_config::settings;
-use dynamomini_node::{AUDIT_TARGET, Host, admin};
+use dynamomini_node::{AUDIT_TARGET, Host, UsageDetails, admin};
 use dynamomini_wire::examine::DiskSpace;
 use dynamomini_wire::status::ProcessUsage;
 use parking_lot::Mutex;
@@ -89,6 +89,10 @@ where
 impl Host for ThisProcess {
     fn usage(&self) -> Option<ProcessUsage> {
         admin::usage()
+    }
+
+    fn usage_details(&self) -> Option<UsageDetails> {
+        admin::usage_details()
     }
 
     fn disk(&self) -> Option<DiskSpace> {

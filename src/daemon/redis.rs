@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use dynamomini_config::NodeConfig;
 use dynamomini_config::listener::RedisMode;
 use dynamomini_config::value::HostPort;
-use dynamomini_resp::{Mode, RespListener, ScriptLimits, Settings, TransactionMode, Users};
+use dynamomini_resp::{Mode, RespListener, ScriptSettings, Settings, TransactionMode, Users};
 
 /// Binds the Redis port, if one is configured, and loads the users file. This runs before the node starts, so that
 /// neither step can fail after the node has joined the cluster.
@@ -34,6 +34,7 @@ pub(super) async fn bind(config: &NodeConfig) -> anyhow::Result<Option<(RespList
         scripts: script_limits(config),
         ordered_pipelines: listener_config.ordered_pipelines,
         disconnects_at_gap: listener_config.disconnects_at_gap,
+        disconnects_in_outage: listener_config.disconnects_in_outage,
         sentinel_name: listener_config.sentinel_name.clone(),
     };
     Ok(Some((listener, settings)))
@@ -47,8 +48,8 @@ pub(super) fn load_users(config: &NodeConfig) -> anyhow::Result<Option<Users>> {
 
 /// Returns the limits for Lua scripts. A node needs them even if it has no Redis listener, because other nodes forward
 /// each script to an owner of the script's key.
-pub(super) fn script_limits(config: &NodeConfig) -> ScriptLimits {
-    ScriptLimits { timeout: config.script_timeout, memory: config.script_memory }
+pub(super) fn script_limits(config: &NodeConfig) -> ScriptSettings {
+    ScriptSettings { timeout: config.script_timeout, memory: config.script_memory }
 }
 
 /// Returns the address to announce for a listener, given the node's advertised QUIC address.

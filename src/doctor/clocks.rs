@@ -74,7 +74,24 @@ pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
             remedy: remedy("the clock"),
         })
     };
-    offsets.iter().filter_map(wrong).collect()
+    let findings: Vec<Finding> = offsets.iter().filter_map(wrong).collect();
+    if findings.is_empty() || 2 * findings.len() < offsets.len() {
+        return findings;
+    }
+
+    let times = || offsets.iter().map(|(_, offset, _)| *offset);
+    let spread = times().max().unwrap_or(0).saturating_sub(times().min().unwrap_or(0));
+    vec![Finding {
+        kind: Kind::ClockSkew,
+        severity: severity(spread),
+        nodes: offsets.iter().map(|(node, ..)| (*node).clone()).collect(),
+        summary: "the clocks of the nodes differ".to_owned(),
+        evidence: format!(
+            "they differ by up to {} s, and no majority agrees, so any of them may be wrong",
+            spread / 1_000
+        ),
+        remedy: remedy("all clocks"),
+    }]
 }
 
 fn severity(skew_ms: i64) -> Severity {

@@ -384,6 +384,11 @@ fn clock_skew() {
     assert_eq!(single_finding(|report| report.wall_ms -= 5_000).severity, Severity::Warning);
     // The caller's own clock is not used as the reference.
     assert_eq!(examine_with(|queries| queries.iter_mut().for_each(|query| query.at_ms += 3_600_000)), []);
+    let all_differ = examine_with(|queries| {
+        report(&mut queries[0]).wall_ms += 5_000;
+        report(&mut queries[1]).wall_ms -= 5_000;
+    });
+    assert_finding(&only(all_differ), Kind::ClockSkew, Severity::Warning, &["n1", "n2", "n3"], &["up to 10 s"]);
     let mut two = ["n1", "n2"].map(healthy);
     report(&mut two[1]).wall_ms += 5_000;
     assert_finding(

@@ -1,12 +1,12 @@
-//! Collects the reply to Redis's `CLIENT LIST` from all nodes. Each node's listener describes its own connections.
+//! Runs Redis's `CLIENT LIST` and `CLIENT KILL` on all nodes. Each node's listener handles its own connections.
 
 use std::sync::Arc;
 
 use dynamomini_common::headroom::Reservation;
 use dynamomini_gossip::members::peer::PeerState;
-use dynamomini_gossip::members::peers::CallOptions;
+use dynamomini_gossip::members::peers::{CallOptions, PeerError};
 use dynamomini_handles::NodeHandles;
-use dynamomini_wire::client_list::ClientQuery;
+use dynamomini_wire::client_list::{ClientQuery, KillFilter};
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::rpc::{Reply, Request};
 use futures_util::StreamExt;
@@ -24,6 +24,9 @@ pub trait ClientDirectory: Send + Sync {
     /// # Errors
     /// Fails if [`ClientList::push`] does.
     fn append(&self, query: &ClientQuery, list: &mut ClientList) -> Result<(), ServeError>;
+
+    /// Closes the connections that the filter selects, and returns their number.
+    fn kill(&self, filter: &KillFilter) -> usize;
 }
 
 /// The text of a reply while it is being collected.
@@ -100,16 +103,7 @@ impl ClientLister {
         let mut list = self.list_node(base, &query)?;
 
         // A request that times out makes its peer unresponsive, so the callers that wait for a permit will skip that peer.
-        let request = Request::ClientList(query);
-        let options = CallOptions::internal(limits::CLIENT_LIST_PEER_TIMEOUT);
-        let mut calls = FuturesUnordered::new();
-        for node in base.peers.linked() {
-            let peer = base.peer(node);
-            if peer.state() == PeerState::Responsive && peer.is_link_up() {
-                calls.push(base.peers.request(node, request.clone(), options));
-            }
-        }
-
+        let mut calls = send_to_peers(base, &Request::ClientList(query));
         while let Some(response) = calls.next().await {
             match response {
                 Ok(Reply::ClientList(lines)) => list.push(&lines)?,
@@ -119,4 +113,39 @@ impl ClientLister {
         }
         Ok(list.text)
     }
+
+    /// Closes connections of this node, and returns their number.
+    pub(super) fn kill_on_node(&self, filter: &KillFilter) -> usize {
+        let directory = self.directory.lock().clone();
+        directory.map_or(0, |directory| directory.kill(filter))
+    }
+
+    /// Closes connections of this node, and of the peers that respond in time and support the request.
+    pub(super) async fn kill_in_cluster(&self, base: &NodeHandles, filter: KillFilter) -> usize {
+        let mut count = self.kill_on_node(&filter);
+        let mut calls = send_to_peers(base, &Request::ClientKill(Box::new(filter)));
+        while let Some(response) = calls.next().await {
+            match response {
+                Ok(Reply::ClientKill(closed)) => count = count.saturating_add(closed),
+                response => tracing::warn!(?response, "failed to run CLIENT KILL on a peer; its connections stay open"),
+            }
+        }
+        count
+    }
+}
+
+/// Sends a request to every responsive peer.
+fn send_to_peers<'a>(
+    base: &'a NodeHandles,
+    request: &Request,
+) -> FuturesUnordered<impl Future<Output = Result<Reply, PeerError>> + use<'a>> {
+    let options = CallOptions::internal(limits::CLIENT_LIST_PEER_TIMEOUT);
+    let calls = FuturesUnordered::new();
+    for node in base.peers.linked() {
+        let peer = base.peer(node);
+        if peer.state() == PeerState::Responsive && peer.is_link_up() {
+            calls.push(base.peers.request(node, request.clone(), options));
+        }
+    }
+    calls
 }

@@ -87,7 +87,7 @@ use futures_util::future::BoxFuture;
 pub use key_count::KeyCount;
 pub use local::{LocalClient, Principal, RedisAddress, Resources, SentinelVote};
 pub use observer::{Observer, Overview, Share};
-pub use process_host::{Host, NoHost, ProcessHost};
+pub use process_host::{Host, NoHost, ProcessHost, UsageDetails};
 pub use pubsub::{Coverage, Interest, Relay, Subscribers};
 pub use rate_limit::Receipt;
 pub use redis_limitations::RedisLimitations;

@@ -26,7 +26,7 @@ use dynamomini_transport::trust::Verdict;
 use dynamomini_transport::{Endpoint, Identity};
 use dynamomini_wire::atomic::{Output, Transaction};
 use dynamomini_wire::blob::Blob;
-use dynamomini_wire::client_list::ClientQuery;
+use dynamomini_wire::client_list::{ClientQuery, KillFilter};
 use dynamomini_wire::command::{CommandRequest, Inputs, Interpreter};
 use dynamomini_wire::consensus::Applied;
 use dynamomini_wire::error::{ErrorCode, ServeError};
@@ -114,6 +114,8 @@ pub struct SentinelVote {
 pub struct Resources {
     /// The resource usage as reported by the operating system, if it is available.
     pub process: Option<ProcessUsage>,
+    /// Further figures from the operating system.
+    pub details: Option<crate::UsageDetails>,
     /// The memory limit in bytes, if the storage engine enforces one.
     pub memory_limit: Option<u64>,
 }
@@ -344,13 +346,18 @@ impl LocalClient {
         namespace: &Namespace,
         (encoded, may_write): (Bytes, bool),
         deadline: Instant,
+        overtime: Duration,
     ) -> Result<Bytes, ServeError> {
         let caller = principal.caller(encoded.len(), deadline);
         let arrived = caller.arrived;
         let admitted = self.0.serve.admit_transaction(caller, self.next_trace(), may_write)?;
         let transaction = Transaction::Commands { encoded: Blob(encoded), may_write };
-        let result =
-            self.core().atomic.submit_for(connection, namespace, transaction, deadline).await.and_then(into_reply);
+        let result = self
+            .core()
+            .atomic
+            .submit_for(connection, namespace, transaction, deadline, overtime)
+            .await
+            .and_then(into_reply);
         let stages = StageTimings::default();
         stages.record(if may_write { Stage::PutQuorum } else { Stage::GetQuorum }, arrived.elapsed());
         admitted.end(&principal.label, Ok(summary(&result)), &stages);
@@ -476,6 +483,11 @@ impl LocalClient {
         Box::pin(async move { self.core().client_lister.list_cluster(self.core(), query, deadline).await })
     }
 
+    /// Closes Redis connections of this node and of all other nodes that respond in time. Returns their number.
+    pub fn kill_clients(&self, filter: KillFilter) -> BoxFuture<'_, usize> {
+        Box::pin(self.core().client_lister.kill_in_cluster(self.core(), filter))
+    }
+
     /// Returns the service that carries pub/sub messages between the nodes.
     pub fn pubsub(&self) -> &Arc<Relay> {
         &self.core().pubsub
@@ -515,6 +527,19 @@ impl LocalClient {
     /// Returns the number of keys that this node has evicted.
     pub fn evicted_keys(&self) -> u64 {
         self.core().meters.evicted_keys.get()
+    }
+
+    /// Returns the number of expired values that this node has removed from its store.
+    pub fn expired_values(&self) -> u64 {
+        self.core().meters.values_stripped.get()
+    }
+
+    /// Checks whether the node lacks the majority of an atomic namespace, or whether it was paused or cut off from an
+    /// owner after `since`.
+    pub fn has_had_outage(&self, since: Instant) -> bool {
+        self.outages().find(Instant::now(), |outage| outage.end >= since).is_some()
+            || self.core().peers.has_had_silence(since)
+            || crate::readiness::lacks_atomic_quorum(self.core())
     }
 
     /// Returns the periods in which the node was paused or cut off.
@@ -609,7 +634,12 @@ impl LocalClient {
     /// Measures the resources that the process uses. The cost grows with the number of open files.
     pub fn resources(&self) -> Resources {
         let memory = self.core().replica.memory_report().and_then(|report| report.usage);
-        Resources { process: self.core().process.host.usage(), memory_limit: memory.map(|usage| usage.limit) }
+        let host = &self.core().process.host;
+        Resources {
+            process: host.usage(),
+            details: host.usage_details(),
+            memory_limit: memory.map(|usage| usage.limit),
+        }
     }
 
     /// Sets the address that the node reports for its Redis listener. Only the first call has an effect.

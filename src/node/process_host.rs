@@ -8,10 +8,26 @@ use dynamomini_doctor::Kind;
 use dynamomini_wire::examine::DiskSpace;
 use dynamomini_wire::status::ProcessUsage;
 
+/// The resource usage of a process, in addition to [`ProcessUsage`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UsageDetails {
+    /// The CPU time in user mode.
+    pub user_cpu: Duration,
+    /// The CPU time in kernel mode.
+    pub system_cpu: Duration,
+    /// The highest resident memory so far, in bytes.
+    pub peak_resident: u64,
+}
+
 /// The services that the enclosing process provides to a node.
 pub trait Host: Send + Sync + 'static {
     /// Returns the resource usage of the process, if it is available.
     fn usage(&self) -> Option<ProcessUsage>;
+
+    /// Returns the figures that only Redis's `INFO` reports, if they are available.
+    fn usage_details(&self) -> Option<UsageDetails> {
+        None
+    }
 
     /// Returns the space on the disk that holds the data directory, if it is available.
     fn disk(&self) -> Option<DiskSpace> {

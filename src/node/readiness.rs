@@ -96,6 +96,12 @@ pub(crate) fn isolation(base: &NodeHandles, view: &ClusterView) -> Vec<String> {
     if has_site && problems.len() < view.namespaces().count() { Vec::new() } else { problems }
 }
 
+/// Checks whether this node is connected to too few owners of some atomic namespace.
+pub(crate) fn lacks_atomic_quorum(base: &NodeHandles) -> bool {
+    let view = base.view();
+    view.namespaces().any(|(name, _)| view.is_atomic(name) && quorum_problem(base, &view, name).is_some())
+}
+
 /// Describes the problem if some of this node's partitions cannot reach the quorums of a namespace. An atomic namespace has
 /// one set of owners, which the other nodes must reach too.
 fn quorum_problem(base: &NodeHandles, view: &ClusterView, namespace: &Namespace) -> Option<String> {

@@ -12,6 +12,8 @@ labels! {
         MissedMessages => "missed_messages",
         LateInput => "late_input",
         Isolated => "isolated",
+        Outage => "outage",
+        Killed => "killed",
     }
 }
 

@@ -505,6 +505,7 @@ impl Serve {
             }
             Request::Script(request) => Ok(Reply::Script(self.script(request))),
             Request::ClientList(query) => core.client_lister.serve(core, &query).map(Reply::ClientList),
+            Request::ClientKill(filter) => Ok(Reply::ClientKill(core.client_lister.kill_on_node(&filter))),
             Request::Bundle(bundle) => Box::pin(self.bundle(caller, bundle, scope.deadline)).await,
             Request::Staged(request) => {
                 Box::pin(dynamomini_atomic::serve_staged(&core.coordinator, request, scope)).await.map(|()| Reply::Done)

@@ -1,15 +1,19 @@
 //! Sends commands to the sequencer of an atomic namespace.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use dynamomini_commands::access::Access;
 use dynamomini_commands::command::Command;
 use dynamomini_commands::message::{Body, Message, to_blobs};
 use dynamomini_commands::reply::{CommandError, CommandResult, ErrorKind, Reply};
+use dynamomini_commands::script::ScriptRuntime;
 use dynamomini_commands::storage::TOO_MANY_KEYS;
 use dynamomini_commands::{envelope, table};
 use dynamomini_model::collection::Value;
 use dynamomini_model::types::Namespace;
 use dynamomini_transport::{Identity, Permission};
+use dynamomini_wire::blob::Blob;
 
 use crate::databases;
 use crate::scope::CommandScope;
@@ -60,11 +64,15 @@ pub(super) async fn send(
     may_write: bool,
     is_expensive: bool,
 ) -> Result<Bytes, CommandError> {
+    let is_script = |args: &Vec<Blob>| args.first().and_then(|name| table::find(name)).is_some_and(Command::is_script);
+    let has_script = matches!(&body, Body::Transaction { commands, .. } if commands.iter().any(is_script));
+    // Loading a script's keys and storing its changes do not count towards its time limit, and may take as long again.
+    let overtime = if has_script { 2 * scope.server.scripts.limits(true).timeout } else { Duration::ZERO };
     let encoded = prepare(scope, namespace, body, is_expensive).await?;
     let reply = scope
         .server
         .local
-        .transact(scope.principal()?, scope.state.id, namespace, (encoded, may_write), scope.deadline)
+        .transact(scope.principal()?, scope.state.id, namespace, (encoded, may_write), scope.deadline, overtime)
         .await;
     reply.map_err(|error| CommandError::from_write(&error))
 }

@@ -1,4 +1,5 @@
-//! The arguments and the lines of `CLIENT LIST` and `CLIENT INFO`. A user sees only its own connections, whatever its grants.
+//! `CLIENT LIST`, `CLIENT INFO` and `CLIENT KILL`. A user sees only its own connections, whatever its grants. It can close
+//! those of other users only if it has full access.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use dynamomini_commands::args::{integer, is};
 use dynamomini_commands::reply::CommandError;
 use dynamomini_node::{ClientDirectory, ClientList};
 use dynamomini_transport::Identity;
-use dynamomini_wire::client_list::{ClientFilter, ClientQuery};
+use dynamomini_wire::client_list::{ClientFilter, ClientQuery, KillFilter};
 use dynamomini_wire::error::ServeError;
 
 use crate::clients::{Client, ClientTable};
@@ -91,6 +92,29 @@ impl ClientDirectory for Directory {
         }
         Ok(())
     }
+
+    fn kill(&self, filter: &KillFilter) -> usize {
+        let candidates = match filter.id {
+            Some(id) => self.clients.get(id).into_iter().collect(),
+            None => self.clients.all(),
+        };
+        let allows = |wanted: &Option<String>, actual: Option<&str>| wanted.is_none() || wanted.as_deref() == actual;
+        let mut count = 0;
+        for client in candidates {
+            let Some(state) = client.state() else { continue };
+            let identity = state.principal.as_ref().map(|principal| &principal.identity);
+            let is_selected = filter.except_id != Some(state.id)
+                && allows(&filter.role, identity.map(Identity::role))
+                && allows(&filter.user, identity.map(Identity::name))
+                && allows(&filter.address, Some(&state.address.to_string()))
+                && allows(&filter.listener, Some(&self.address))
+                && filter.is_subscribed.is_none_or(|wanted| wanted == self.subscriptions.contains(state.id));
+            if is_selected && client.signal.kill() {
+                count += 1;
+            }
+        }
+        count
+    }
 }
 
 /// Returns the start of a name that a client has chosen. Names consist of printable ASCII characters.
@@ -102,13 +126,7 @@ fn truncated(name: &[u8]) -> Cow<'_, str> {
 pub(super) fn parse(user: &Identity, args: &[Bytes]) -> Result<ClientQuery, CommandError> {
     let filter = match &args[2..] {
         [] => ClientFilter::All,
-        [option, kind] if is(option, "type") => match () {
-            () if is(kind, "normal") => ClientFilter::Normal,
-            () if is(kind, "pubsub") => ClientFilter::Subscribed,
-            // A node has no connections for Redis's replication.
-            () if is(kind, "master") || is(kind, "replica") || is(kind, "slave") => ClientFilter::Ids(Vec::new()),
-            () => return Err(CommandError::err(format!("Unknown client type '{:.128}'", truncated(kind)))),
-        },
+        [option, kind] if is(option, "type") => parse_type(kind)?,
         [option, given @ ..] if is(option, "id") && !given.is_empty() => {
             let limit = limits::CLIENT_LIST_IDS_MAX;
             if given.len() > limit {
@@ -127,4 +145,59 @@ pub(super) fn parse(user: &Identity, args: &[Bytes]) -> Result<ClientQuery, Comm
         _ => return Err(CommandError::SYNTAX),
     };
     Ok(ClientQuery { role: user.role().to_owned(), user: user.name().to_owned(), filter })
+}
+
+/// Parses `CLIENT KILL address` or `CLIENT KILL filter value...`. Returns `None` if no connection can match.
+pub(super) fn parse_kill(
+    caller: &ConnectionState,
+    user: &Identity,
+    args: &[Bytes],
+) -> Result<Option<KillFilter>, CommandError> {
+    let text = |value: &Bytes| Some(truncated(value).into_owned());
+    let mut filter = KillFilter::default();
+    let mut can_match = true;
+    if let [address] = &args[2..] {
+        filter.address = text(address);
+    } else {
+        let (pairs, []) = args[2..].as_chunks::<2>() else { return Err(CommandError::SYNTAX) };
+        filter.except_id = Some(caller.id);
+        for [name, value] in pairs {
+            match () {
+                () if is(name, "id") => {
+                    let id = integer(value).ok().and_then(|id| u64::try_from(id).ok()).filter(|id| *id > 0);
+                    filter.id = Some(id.ok_or(CommandError::from_static("ERR client-id should be greater than 0"))?);
+                }
+                () if is(name, "addr") => filter.address = text(value),
+                () if is(name, "laddr") => filter.listener = text(value),
+                () if is(name, "user") => filter.user = text(value),
+                () if is(name, "type") => match parse_type(value)? {
+                    ClientFilter::Normal => filter.is_subscribed = Some(false),
+                    ClientFilter::Subscribed => filter.is_subscribed = Some(true),
+                    _ => can_match = false,
+                },
+                () if is(name, "skipme") && is(value, "yes") => filter.except_id = Some(caller.id),
+                () if is(name, "skipme") && is(value, "no") => filter.except_id = None,
+                () => return Err(CommandError::SYNTAX),
+            }
+        }
+    }
+
+    if filter.user.as_ref().is_some_and(|name| name != user.name()) {
+        caller.require_full_access("CLIENT KILL of another user")?;
+    }
+    if !caller.has_full_access() {
+        filter.role = Some(user.role().to_owned());
+        filter.user = Some(user.name().to_owned());
+    }
+    Ok(can_match.then_some(filter))
+}
+
+fn parse_type(kind: &[u8]) -> Result<ClientFilter, CommandError> {
+    match () {
+        () if is(kind, "normal") => Ok(ClientFilter::Normal),
+        () if is(kind, "pubsub") => Ok(ClientFilter::Subscribed),
+        // A node has no connections for Redis's replication.
+        () if is(kind, "master") || is(kind, "replica") || is(kind, "slave") => Ok(ClientFilter::Ids(Vec::new())),
+        () => Err(CommandError::err(format!("Unknown client type '{:.128}'", truncated(kind)))),
+    }
 }

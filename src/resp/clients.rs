@@ -112,6 +112,7 @@ pub(super) struct Signal {
     is_raised: AtomicBool,
     /// Whether the client should move to another node.
     is_released: AtomicBool,
+    is_killed: AtomicBool,
     waker: AtomicWaker,
 }
 
@@ -125,6 +126,17 @@ impl Signal {
     pub(super) fn release(&self) {
         self.is_released.store(true, Ordering::Relaxed);
         self.raise();
+    }
+
+    /// Raises the signal for `CLIENT KILL`. Returns false if that has happened before.
+    pub(super) fn kill(&self) -> bool {
+        let is_first = !self.is_killed.swap(true, Ordering::Relaxed);
+        self.raise();
+        is_first
+    }
+
+    pub(super) fn is_killed(&self) -> bool {
+        self.is_killed.load(Ordering::Relaxed)
     }
 
     /// Returns whether the signal is raised, and resets it.

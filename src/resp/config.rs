@@ -1,14 +1,16 @@
 //! The `CONFIG` command. `CONFIG GET` reports the node's equivalents of Redis's settings. `CONFIG SET` can change only
-//! the settings of the slow log, and the keyspace events of the cluster.
+//! the settings of the slow log, and the keyspace events and the time limit of scripts of the cluster.
 
 use bytes::Bytes;
 use dynamomini_commands::args::{Args, glob_matches, integer, is};
-use dynamomini_commands::command::KEYSPACE_EVENTS;
+use dynamomini_commands::command::{KEYSPACE_EVENTS, SCRIPT_TIMEOUT};
 use dynamomini_commands::reply::{CommandError, CommandResult, Reply};
+use dynamomini_commands::script::ScriptRuntime;
 use dynamomini_model::event_flags::EventFlags;
 use dynamomini_model::types::EvictionPolicy;
+use dynamomini_wire::script::ScriptRequest;
 
-use crate::atomic_request::reaches_atomic;
+use crate::atomic_request::{is_atomic, reaches_atomic};
 use crate::scope::CommandScope;
 use crate::server::Server;
 use crate::session::ClientSession;
@@ -67,39 +69,60 @@ pub(super) fn config(session: &mut ClientSession, args: &Args) -> CommandResult 
     }
 }
 
-/// Runs a `CONFIG SET` that names the keyspace events. They are part of the catalog, so a change needs a majority.
-pub(super) async fn set_with_events(scope: CommandScope, args: Args) -> CommandResult {
+/// Runs a `CONFIG SET` that names a setting of the whole cluster.
+pub(super) async fn set_on_all_nodes(scope: CommandScope, args: Args) -> CommandResult {
     let CommandScope { server, state, .. } = &scope;
     let (pairs, []) = args[2..].as_chunks::<2>() else { return Err(ONLY_GET_AND_SET) };
-    let mut flags = EventFlags::default();
+    let mut flags = None;
+    let mut timeout_ms = None;
     let mut others = Vec::new();
     for pair @ [name, value] in pairs {
         if is(name, KEYSPACE_EVENTS) {
-            flags = EventFlags::parse(value).ok_or(UNKNOWN_EVENT_CLASS)?;
+            flags = Some(EventFlags::parse(value).ok_or(UNKNOWN_EVENT_CLASS)?);
+        } else if is(name, SCRIPT_TIMEOUT) {
+            let limit = limits::SCRIPT_TIMEOUT_MS_MAX;
+            let given = u64::try_from(integer(value)?).ok().filter(|given| *given <= limit);
+            let error = || CommandError::err(format!("{SCRIPT_TIMEOUT} must be between 0 and the limit of {limit}"));
+            timeout_ms = Some(given.ok_or_else(error)?);
+            state.require_full_access("CONFIG SET")?;
         } else {
             others.extend_from_slice(pair);
         }
     }
     let changes = parse_changes(server, state, &others)?;
 
+    if let Some(flags) = flags {
+        set_events(&scope, flags).await?;
+    }
+    if let Some(timeout_ms) = timeout_ms {
+        server.scripts.set_timeout_ms(timeout_ms);
+        server.local.send_to_script_caches(ScriptRequest::SetTimeout(timeout_ms)).await;
+        scope.audit(&format!("CONFIG SET {SCRIPT_TIMEOUT} {timeout_ms}"), &Ok(Reply::OK));
+    }
+    apply(server, changes);
+    Ok(Reply::OK)
+}
+
+/// Sets the keyspace events. They are part of the catalog, so a change needs a majority.
+async fn set_events(scope: &CommandScope, flags: EventFlags) -> Result<(), CommandError> {
+    let CommandScope { server, state, .. } = scope;
     if flags.is_on() && !reaches_atomic(server, state.database) {
         server.report_limitation(state, "CONFIG SET notify-keyspace-events", limitation::KEYSPACE_EVENTS);
         return Err(CommandError::err(format!("CONFIG SET failed: {}", limitation::KEYSPACE_EVENTS)));
     }
     // An application without the grant can still repeat the value that an administrator has set.
     server.local.wait_until_current().await;
-    if flags != server.local.view().catalog().keyspace_events {
-        let change = async {
-            state.require_full_access("CONFIG SET")?;
-            let changed = server.local.set_keyspace_events(flags, scope.deadline).await;
-            changed.map(|()| Reply::OK).map_err(|error| CommandError::from_read(&error))
-        };
-        let result: CommandResult = change.await;
-        scope.audit(&format!("CONFIG SET {KEYSPACE_EVENTS} '{flags}'"), &result);
-        result?;
+    if flags == server.local.view().catalog().keyspace_events {
+        return Ok(());
     }
-    apply(server, changes);
-    Ok(Reply::OK)
+    let change = async {
+        state.require_full_access("CONFIG SET")?;
+        let changed = server.local.set_keyspace_events(flags, scope.deadline).await;
+        changed.map(|()| Reply::OK).map_err(|error| CommandError::from_read(&error))
+    };
+    let result: CommandResult = change.await;
+    scope.audit(&format!("CONFIG SET {KEYSPACE_EVENTS} '{flags}'"), &result);
+    result.map(drop)
 }
 
 /// Validates the names and values of settings of this node, and checks that the client may change them.
@@ -164,6 +187,7 @@ fn settings(server: &Server, database: usize) -> Vec<(&'static str, String)> {
     let memory_limit = server.measurements.resources(&server.local).memory_limit;
     // A client that finds the events on would not try to set them, and would never learn that it gets none.
     let events = Some(server.local.view().catalog().keyspace_events).filter(|_| reaches_atomic(server, database));
+    let script_timeout = server.scripts.limits(is_atomic(server, server.database(database))).timeout;
     let mut settings = vec![
         ("appendonly", "yes".to_owned()),
         ("databases", server.settings.databases.len().to_string()),
@@ -174,6 +198,7 @@ fn settings(server: &Server, database: usize) -> Vec<(&'static str, String)> {
         ("port", server.port.to_string()),
         ("proto-max-bulk-len", limits::VALUE_MAX.to_string()),
         ("save", String::new()),
+        (SCRIPT_TIMEOUT, script_timeout.as_millis().to_string()),
         (SLOWLOG_THRESHOLD, server.slowlog.threshold_us().to_string()),
         (SLOWLOG_CAPACITY, server.slowlog.capacity().to_string()),
         ("timeout", "0".to_owned()),

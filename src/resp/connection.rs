@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use dynamomini_commands::args::Args;
 use dynamomini_commands::command::{Command, Control, Flag, KeyAccess, Run};
-use dynamomini_commands::reply::{CommandError, CommandResult, Reply};
+use dynamomini_commands::reply::{CommandError, CommandResult, ErrorKind, Reply};
 use dynamomini_commands::{subcommands, table, unsupported};
 use dynamomini_model::types::Namespace;
 use dynamomini_node::{DisconnectReason, Receipt};
@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::atomic::blocking::BlockingCommand;
 use crate::atomic::route;
+use crate::atomic_request::reaches_atomic;
 use crate::budget::MemoryBudget;
 use crate::call::Call;
 use crate::input::{Input, ReadMode};
@@ -123,13 +124,16 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
         pipeline_len: 0,
         blocking: Weak::new(),
         is_wait_abandoned: false,
+        awaits_blocking_reply: false,
         is_released: false,
+        is_muted: false,
     };
 
     connection.session.server.local.wait_until_current().await;
     // A release during that wait does not count, because the client has had no chance to ask for the master.
     connection.session.access.take_release();
     let result = connection.run().await;
+    connection.is_muted = true;
     connection.session.subscriber = None;
     connection.cancel_blocking();
     // Commands that have started run to completion even if the client has disconnected.
@@ -164,8 +168,12 @@ struct Connection<S> {
     blocking: Weak<BlockingCommand>,
     /// Whether the client has closed its side of the connection before that command has completed.
     is_wait_abandoned: bool,
+    /// Whether the next reply is that of a blocking command.
+    awaits_blocking_reply: bool,
     /// Whether the connection closes once the commands that it has received have their replies.
     is_released: bool,
+    /// Whether the client gets no further replies.
+    is_muted: bool,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
@@ -274,7 +282,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// Closes the connection if the client is no longer allowed to be connected, or has lost a grant that one of its
     /// subscriptions needs. Keeps waiting commands from using old grants. Also notices
-    /// that the node releases its clients.
+    /// `CLIENT KILL`, and that the node releases its clients.
     fn check_access(&mut self) {
         if self.session.closing {
             // Queued commands still start while the connection is closing.
@@ -285,6 +293,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 self.budget.revoke_turns_before(self.window.next_sequence());
             }
             return;
+        }
+
+        if self.session.access.client.signal.is_killed() {
+            self.session.server.record_disconnect(self.session.state.address, DisconnectReason::Killed);
+            self.window.reject_queued();
+            self.stop_taking_commands();
         }
 
         let is_new = self.session.state.connected_at.elapsed() < limits::REDIS_RELEASE_GRACE;
@@ -465,13 +479,38 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Drops the commands that have not started. The connection then sends the pending replies, followed by `error`,
-    /// and closes.
-    fn close_with(&mut self, error: CommandError) {
+    /// Drops the commands that have not started. The connection then sends the pending replies, and closes.
+    fn stop_taking_commands(&mut self) {
         self.input.clear();
         self.waiting = None;
-        self.queue_reply(Reply::Error(error));
         self.session.closing = true;
+    }
+
+    /// Like [`Self::stop_taking_commands`], with `error` as the last reply.
+    fn close_with(&mut self, error: CommandError) {
+        self.stop_taking_commands();
+        if !self.may_withhold(&error) {
+            self.queue_reply(Reply::Error(error));
+        }
+    }
+
+    /// Checks whether the connection may close instead of sending an error. Many workers exit at an error reply, whereas
+    /// they reconnect and continue after a lost connection.
+    fn may_withhold(&self, error: &CommandError) -> bool {
+        let ClientSession { server, state, .. } = &self.session;
+        error.is_transient()
+            && server.settings.disconnects_in_outage
+            && !self.is_muted
+            && reaches_atomic(server, state.database)
+    }
+
+    /// Closes the connection instead of sending an error and the replies after it. The commands in flight end first, so
+    /// that those which the client sends again cannot overtake them.
+    fn withhold(&mut self, error: &CommandError) {
+        self.session.server.record_withheld_error(self.session.state.address, error);
+        self.is_muted = true;
+        self.window.reject_queued();
+        self.stop_taking_commands();
     }
 
     /// Validates a parsed command, and either queues an error reply or makes it the next command to start.
@@ -587,6 +626,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                             debug_assert!(!self.is_blocking(), "a blocking command runs alone");
                             let blocking = BlockingCommand::new(namespace, command.keys_of(&args).cloned().collect());
                             self.blocking = Arc::downgrade(&blocking);
+                            self.awaits_blocking_reply = true;
                             self.submit(claim, receipt, call, |scope| {
                                 Box::pin(blocking.run(scope, command, form, args))
                             });
@@ -669,17 +709,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if matches!(completed.reply, Reply::Error(_)) {
             self.session.server.stats.error_replies.increment();
         }
-        if completed.wants_reply {
+        if completed.wants_reply && !self.is_muted {
             self.output.push(&completed.reply, completed.resp3);
         }
     }
 
     /// Writes the reply of the command that has just left the window.
     fn write_oldest(&mut self, completed: CompletedReply) {
+        let is_blocking = std::mem::take(&mut self.awaits_blocking_reply);
         if let (Reply::Error(error), Some(admitted_at)) = (&completed.reply, completed.admitted_at)
             && error.is_transient()
         {
             self.input.arrival.record_failure(admitted_at, Instant::now());
+            // After a lost connection, libraries send the command or its whole pipeline again. That is harmless for a wait
+            // and for a discarded transaction. Other writes could be applied twice, so only an outage justifies it.
+            let is_repeatable = is_blocking || error.kind == ErrorKind::Aborted;
+            if self.may_withhold(error) && (is_repeatable || self.session.server.local.has_had_outage(admitted_at)) {
+                self.withhold(error);
+            }
         }
         if std::mem::take(&mut self.is_wait_abandoned) {
             // As in Redis, the commands behind an unfinished wait never run. They may assume that it has got an element.
@@ -701,6 +748,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             && let Some(try_again) = error.as_try_again()
             && self.is_only_command().await?
         {
+            if self.may_withhold(error) {
+                self.withhold(error);
+            }
             *error = try_again;
         }
 

@@ -76,9 +76,9 @@ pub(super) fn run(command: &'static Command, scope: CommandScope, args: Args) ->
 
 fn function_of(handler: Handler) -> fn(CommandScope, Args) -> Started {
     match handler {
-        Handler::ClientList => |scope, args| Box::pin(session::list_clients(scope, args)),
+        Handler::Client => |scope, args| Box::pin(session::client_on_all_nodes(scope, args)),
         Handler::Cluster => |scope, args| Box::pin(cluster::cluster(scope, args)),
-        Handler::ConfigSet => |scope, args| Box::pin(config::set_with_events(scope, args)),
+        Handler::ConfigSet => |scope, args| Box::pin(config::set_on_all_nodes(scope, args)),
         Handler::Copy => |scope, args| Box::pin(keys::copy(scope, args)),
         Handler::Dbsize => |scope, args| Box::pin(keys::dbsize(scope, args)),
         Handler::Del => |scope, args| Box::pin(keys::del(scope, args)),

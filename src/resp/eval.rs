@@ -8,6 +8,7 @@ use dynamomini_commands::args::{Args, is};
 use dynamomini_commands::envelope::{Caller, ChannelRule, CommandOutput, ScriptedReply, ScriptedTransaction};
 use dynamomini_commands::lua::Abort;
 use dynamomini_commands::reply::{CommandError, CommandResult, Reply};
+use dynamomini_commands::script::ScriptRuntime;
 use dynamomini_commands::{envelope, lua, script, table};
 use dynamomini_model::types::Namespace;
 use dynamomini_node::ScriptAbortReason;
@@ -359,10 +360,7 @@ pub(super) async fn script(scope: CommandScope, args: Args) -> CommandResult {
             Ok(Reply::OK)
         }
         [subcommand] if is(subcommand, "kill") => {
-            let result = authorize(&scope, None).and_then(|()| match scripts.running.kill_slow() {
-                0 => Err(CommandError::from_static("NOTBUSY No scripts in execution right now.")),
-                _ => Ok(Reply::OK),
-            });
+            let result = kill(&scope).await;
             scope.audit("SCRIPT KILL", &result);
             result
         }
@@ -376,11 +374,22 @@ pub(super) async fn script(scope: CommandScope, args: Args) -> CommandResult {
     }
 }
 
+/// Aborts the slow scripts of this node. If it has none, aborts those of the other nodes, such as a sequencer.
+async fn kill(scope: &CommandScope) -> CommandResult {
+    authorize(scope, None)?;
+    let server = &scope.server;
+    if server.scripts.running.kill_slow() > 0 || server.local.send_to_script_caches(ScriptRequest::Kill).await.is_some()
+    {
+        return Ok(Reply::OK);
+    }
+    Err(CommandError::from_static("NOTBUSY No scripts in execution right now."))
+}
+
 async fn load(scope: &CommandScope, source: Bytes) -> CommandResult {
     authorize(scope, None)?;
     script::check_header(&source)?;
     let local = &scope.server.local;
-    let limits = scope.server.scripts.limits;
+    let limits = scope.server.scripts.limits(false);
     let compiled = source.clone();
     let checked = local.run_scripts(scope.deadline, move || lua::check_syntax(&compiled, limits)).await;
     let checked = checked.map_err(|error| CommandError::from_read(&error))?;

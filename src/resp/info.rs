@@ -36,13 +36,14 @@ type Section = (&'static str, fn(&CommandScope) -> Fields);
 
 /// The sections in Redis's order. The `Keyspace` section comes last and is not listed here, because it is computed
 /// asynchronously.
-const SECTIONS: [Section; 8] = [
+const SECTIONS: [Section; 9] = [
     ("Server", |scope| server(&scope.server)),
     ("Clients", |scope| clients(&scope.server)),
     ("Memory", memory),
     ("Persistence", |_| persistence()),
     ("Stats", |scope| stats(&scope.server)),
     ("Replication", |scope| replication(&scope.server)),
+    ("CPU", |scope| cpu(&scope.server)),
     ("Commandstats", |scope| command_stats(&scope.server)),
     ("Cluster", |scope| cluster(&scope.server)),
 ];
@@ -97,10 +98,17 @@ fn memory(scope: &CommandScope) -> Fields {
     let mut fields = Fields::default();
     let resident = resources.process.map(|process| process.resident);
     let limit = resources.memory_limit.or(Some(0));
-    for (name, bytes) in [("used_memory", resident), ("used_memory_rss", resident), ("maxmemory", limit)] {
+    let peak = resources.details.map(|details| details.peak_resident).max(resident);
+    for (name, bytes) in
+        [("used_memory", resident), ("used_memory_rss", resident), ("used_memory_peak", peak), ("maxmemory", limit)]
+    {
         if let Some(bytes) = bytes {
             fields = fields.with(name, bytes).with(format!("{name}_human"), human_bytes(bytes));
         }
+    }
+    if resident.is_some() {
+        // This is `used_memory_rss` divided by `used_memory`, which are the same figure here.
+        fields = fields.with("mem_fragmentation_ratio", "1.00");
     }
     let view = server.local.view();
     let policy = view.catalog().quota(server.database(scope.state.database)).eviction;
@@ -139,13 +147,17 @@ fn persistence() -> Fields {
 }
 
 fn stats(server: &Server) -> Fields {
-    let (stats, subscriptions) = (&server.stats, server.subscriptions.counts());
+    let stats = &server.stats;
+    let subscriptions = server.subscriptions.counts();
+    let commands = server.commands.load(Ordering::Relaxed);
     Fields::default()
         .with("total_connections_received", server.accepted.load(Ordering::Relaxed))
-        .with("total_commands_processed", server.commands.load(Ordering::Relaxed))
+        .with("total_commands_processed", commands)
+        .with("instantaneous_ops_per_sec", server.measurements.command_rate(server.started, commands))
         .with("total_net_input_bytes", stats.bytes_read.get())
         .with("total_net_output_bytes", stats.bytes_written.get())
         .with("rejected_connections", stats.rejected_connections.get())
+        .with("expired_keys", server.local.expired_values())
         .with("evicted_keys", server.local.evicted_keys())
         .with("keyspace_hits", stats.hits.get())
         .with("keyspace_misses", stats.misses.get())
@@ -157,6 +169,12 @@ fn stats(server: &Server) -> Fields {
 
 fn replication(_: &Server) -> Fields {
     Fields::default().with("role", "master").with("connected_slaves", 0)
+}
+
+fn cpu(server: &Server) -> Fields {
+    let Some(details) = server.measurements.resources(&server.local).details else { return Fields::default() };
+    let seconds = |time: Duration| format!("{:.6}", time.as_secs_f64());
+    Fields::default().with("used_cpu_sys", seconds(details.system_cpu)).with("used_cpu_user", seconds(details.user_cpu))
 }
 
 fn command_stats(server: &Server) -> Fields {

@@ -56,9 +56,8 @@ mod transaction;
 mod users;
 mod window;
 
-pub use dynamomini_commands::lua::ScriptLimits;
 pub use listener::{RedisError, RespListener, StreamListener};
-pub use script_state::register_interpreter;
+pub use script_state::{ScriptSettings, register_interpreter};
 pub use server::{Settings, TransactionMode};
 pub use topology::Mode;
 pub use users::{Users, UsersError};

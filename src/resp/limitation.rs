@@ -1,7 +1,7 @@
 //! The limitations that the listener reports to the operator, with their remedies. See
 //! [`dynamomini_node::RedisLimitations`]. The commands in [`dynamomini_commands::unsupported`] have their own remedies.
 
-use dynamomini_commands::with_atomic_remedy;
+use dynamomini_commands::atomic_remedy;
 
 use crate::limits;
 use crate::state::ConnectionState;
@@ -11,34 +11,28 @@ pub(super) const UNKNOWN_COMMAND: &str =
 pub(super) const CLIENT_TRACKING: &str = "turn off client-side caching, for example with DisableCache in rueidis";
 pub(super) const CONFIG_SET: &str =
     "a node is configured by its file, flags and environment; stop the application from sending CONFIG SET";
-pub(super) const KEYSPACE_EVENTS: &str = with_atomic_remedy!(
-    "an ordinary namespace sends no keyspace notifications; make the writer PUBLISH its changes, or make the namespace atomic"
+pub(super) const KEYSPACE_EVENTS: &str = concat!(
+    "an ordinary namespace sends no keyspace notifications; ",
+    atomic_remedy!("make the writer PUBLISH its changes")
 );
 pub(super) const CLUSTER_DETECTED: &str = "set redis.mode = \"standalone\", because this library otherwise rejects \
      commands on several keys and other databases; if the application is written for Redis Cluster, set redis.mode = \
      \"cluster\" instead, in which SCAN and KEYS cover only one node's share of the keys, for every client";
 pub(super) const SENTINEL_DISABLED: &str = "set redis.sentinel_name to the master name that the application uses";
-pub(super) const TRANSACTION_KEYS: &str = with_atomic_remedy!(
-    "set redis.transactions = \"per-key\" to run the commands of each key as a \
-     separate transaction, use a pipeline without MULTI, or make the namespace atomic"
-);
-pub(super) const TRANSACTION_COMMAND: &str =
-    with_atomic_remedy!("send the command outside MULTI, or make the namespace atomic");
+pub(super) const TRANSACTION_KEYS: &str = atomic_remedy!("use a pipeline without MULTI");
+pub(super) const TRANSACTION_COMMAND: &str = atomic_remedy!("send the command outside MULTI");
 pub(super) const SORT_SUBJECT: &str = "SORT with patterns that name other keys";
-pub(super) const SORT_PATTERNS: &str =
-    with_atomic_remedy!("fetch the keys with MGET or HGET, or make the namespace atomic");
-pub(super) const WATCH_KEYS: &str =
-    with_atomic_remedy!("watch one key and use only that key, or make the namespace atomic");
-pub(super) const SCRIPT_KEYS: &str = with_atomic_remedy!(
-    "a script can use only one key, even with hash tags; choose a mode of the library \
-     that uses one key, or make the namespace atomic"
-);
-pub(super) const SCRIPT_COMMAND: &str = with_atomic_remedy!(
-    "a script can run only supported commands, and those on several keys only in an atomic \
-     namespace; change the script, keep its library on Redis, or make the namespace atomic"
+pub(super) const SORT_PATTERNS: &str = atomic_remedy!("fetch the keys with MGET or HGET");
+pub(super) const WATCH_KEYS: &str = atomic_remedy!("watch one key and use only that key");
+pub(super) const SCRIPT_KEYS: &str = atomic_remedy!("choose a mode of the library that uses only one key");
+pub(super) const SCRIPT_COMMAND: &str = concat!(
+    "if the command uses several keys or a stream, ",
+    atomic_remedy!(),
+    "; otherwise change the script, or keep its library on Redis"
 );
 pub(super) const SCRIPT_GRANT: &str = "give the user the script grant, which * does not include: write *+script";
-pub(super) const SCRIPT_TIME: &str = "make the script do less work, or raise redis.script_timeout_ms";
+pub(super) const SCRIPT_TIME: &str =
+    "make the script do less work, or raise redis.script_timeout_ms (at run time: CONFIG SET script-timeout-ms)";
 pub(super) const SCRIPT_MEMORY: &str = "make the script use less memory, or raise redis.script_memory_mib";
 pub(super) const SCRIPT_OUTPUT: &str = "make the script return and publish less data";
 

@@ -31,6 +31,15 @@ type KeyCounts = BTreeMap<Namespace, KeyCount>;
 pub(super) struct Measurements {
     counts: Arc<SharedCounts>,
     resources: Mutex<Option<(Instant, Resources)>>,
+    commands: Mutex<Option<RateSample>>,
+}
+
+/// A reading of a counter, and its rate per second since the previous reading.
+#[derive(Debug, Clone, Copy)]
+struct RateSample {
+    time: Instant,
+    total: u64,
+    rate: u128,
 }
 
 #[derive(Debug, Default)]
@@ -53,6 +62,18 @@ impl Measurements {
         let mut cached = self.resources.lock();
         let recent = cached.filter(|(measured, _)| measured.elapsed() < REUSE_MIN);
         cached.insert(recent.unwrap_or_else(|| (Instant::now(), local.resources()))).1
+    }
+
+    /// Returns the commands per second since the previous measurement, given their total since `started`.
+    pub(super) fn command_rate(&self, started: Instant, total: u64) -> u128 {
+        let mut latest = self.commands.lock();
+        let sample = latest.get_or_insert(RateSample { time: started, total: 0, rate: 0 });
+        let elapsed = sample.time.elapsed();
+        if elapsed >= REUSE_MIN {
+            let rate = u128::from(total.saturating_sub(sample.total)) * 1_000 / elapsed.as_millis();
+            *sample = RateSample { time: Instant::now(), total, rate };
+        }
+        sample.rate
     }
 
     /// Returns the recent key counts of the namespaces. If counting takes too long, returns the previous counts while

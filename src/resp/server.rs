@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use dynamomini_commands::lua::ScriptLimits;
+use dynamomini_commands::reply::CommandError;
 use dynamomini_common::env::{Env, IoPool};
 use dynamomini_common::log_limiter::LogLimiter;
 use dynamomini_common::meter::Gauge;
@@ -21,7 +21,7 @@ use crate::client_list::Directory;
 use crate::clients::ClientTable;
 use crate::failover::Failover;
 use crate::measurements::Measurements;
-use crate::script_state::ScriptState;
+use crate::script_state::{ScriptSettings, ScriptState};
 use crate::slowlog::Slowlog;
 use crate::state::ConnectionState;
 use crate::stats::Stats;
@@ -65,11 +65,13 @@ pub struct Settings {
     /// The timeout of one command.
     pub timeout: Duration,
     /// The limits of the scripts that run on this node.
-    pub scripts: ScriptLimits,
+    pub scripts: ScriptSettings,
     /// Whether the commands of a connection run one at a time, even if they use different keys.
     pub ordered_pipelines: bool,
     /// Whether subscribers are disconnected when they may have missed a message.
     pub disconnects_at_gap: bool,
+    /// Whether a client is disconnected instead of getting an error while an atomic namespace is unavailable.
+    pub disconnects_in_outage: bool,
     /// The master name for Sentinel clients. `None` disables the `SENTINEL` command.
     pub sentinel_name: Option<String>,
 }
@@ -85,9 +87,10 @@ impl Default for Settings {
             users: None,
             transactions: TransactionMode::SingleKey,
             timeout: Duration::from_secs(5),
-            scripts: ScriptLimits::default(),
+            scripts: ScriptSettings::default(),
             ordered_pipelines: false,
             disconnects_at_gap: false,
+            disconnects_in_outage: false,
             sentinel_name: None,
         }
     }
@@ -253,6 +256,15 @@ impl Server {
         self.local.redis_meters().disconnects(reason).increment();
         if let Some(suppressed) = self.disconnect_warnings.may_log() {
             tracing::warn!(%address, reason = reason.label(), suppressed, "closing a Redis connection");
+        }
+    }
+
+    /// Counts and logs that the node closes a connection instead of sending this error.
+    pub(super) fn record_withheld_error(&self, address: SocketAddr, error: &CommandError) {
+        let reason = DisconnectReason::Outage;
+        self.local.redis_meters().disconnects(reason).increment();
+        if let Some(suppressed) = self.disconnect_warnings.may_log() {
+            tracing::warn!(%address, reason = reason.label(), error = %error.text, suppressed, "closing a Redis connection");
         }
     }
 

@@ -222,7 +222,7 @@ fn checked_name(name: &Bytes) -> Result<Bytes, CommandError> {
     if is_valid { Ok(name.clone()) } else { Err(error) }
 }
 
-/// Runs the subcommands of `CLIENT` other than `LIST`.
+/// Runs the subcommands of `CLIENT` other than `LIST` and `KILL`.
 pub(super) fn client(session: &mut ClientSession, args: &Args) -> CommandResult {
     let rest = &args[2..];
     let is_subcommand = |subcommand: &str| is(&args[1], subcommand);
@@ -274,15 +274,36 @@ pub(super) fn client(session: &mut ClientSession, args: &Args) -> CommandResult 
             session.report_limitation(&name, limitation::UNKNOWN_COMMAND);
             Err(CommandError::err(format!(
                 "{name} is not supported; the supported subcommands are ID, GETNAME, SETNAME, SETINFO, INFO, LIST, \
-                 REPLY, NO-EVICT and NO-TOUCH"
+                 KILL, REPLY, NO-EVICT and NO-TOUCH"
             )))
         }
     }
 }
 
-/// Runs `CLIENT LIST`.
-pub(super) async fn list_clients(scope: CommandScope, args: Args) -> CommandResult {
-    let query = client_list::parse(&scope.principal()?.identity, &args)?;
+/// Runs `CLIENT LIST` or `CLIENT KILL`.
+pub(super) async fn client_on_all_nodes(scope: CommandScope, args: Args) -> CommandResult {
+    if is(&args[1], "list") {
+        return list_clients(&scope, &args).await;
+    }
+    let result = kill_clients(&scope, &args).await;
+    scope.audit("CLIENT KILL", &result);
+    result
+}
+
+async fn kill_clients(scope: &CommandScope, args: &[Bytes]) -> CommandResult {
+    let count = match client_list::parse_kill(&scope.state, &scope.principal()?.identity, args)? {
+        Some(filter) => scope.server.local.kill_clients(filter).await,
+        None => 0,
+    };
+    match args {
+        [_, _, _address] if count == 0 => Err(CommandError::from_static("ERR No such client")),
+        [_, _, _address] => Ok(Reply::OK),
+        _ => Ok(Reply::count(count)),
+    }
+}
+
+async fn list_clients(scope: &CommandScope, args: &[Bytes]) -> CommandResult {
+    let query = client_list::parse(&scope.principal()?.identity, args)?;
     let list = scope.server.local.list_clients(query, scope.deadline).await;
     let text = list.map_err(|error| CommandError::from_read(&error))?;
     scope.budget.check_server_limit(text.len())?;

@@ -1,6 +1,7 @@
 //! The messages of atomic namespaces (see `docs/design/atomic.md`). All need at least protocol 4.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini_model::internal_key;
@@ -62,6 +63,11 @@ pub enum Relay {
 }
 
 impl Bundle {
+    /// Returns the last part of the time until the deadline, in which a transaction may finish but none may start.
+    pub fn overtime(&self) -> Duration {
+        Duration::from_millis(self.transactions.iter().map(|(_, margin_ms)| *margin_ms).min().unwrap_or(0))
+    }
+
     /// Returns the bundle's identity.
     pub fn id(&self) -> BundleId {
         BundleId { namespace: self.namespace.clone(), session: self.session, sequence: self.sequence }

@@ -1,4 +1,4 @@
-//! The request with which a node collects the Redis connections of another node for `CLIENT LIST`.
+//! The requests with which `CLIENT LIST` and `CLIENT KILL` reach the Redis connections of another node.
 
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +24,25 @@ pub enum ClientFilter {
     Subscribed,
     /// The connections with these IDs.
     Ids(Vec<u64>),
+}
+
+/// Selects the connections that `CLIENT KILL` closes. A connection must meet every condition that is set.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KillFilter {
+    /// The ID of the connection.
+    pub id: Option<u64>,
+    /// The ID of a connection that stays open.
+    pub except_id: Option<u64>,
+    /// The client's address.
+    pub address: Option<String>,
+    /// The address that the listener announces.
+    pub listener: Option<String>,
+    /// The user's role.
+    pub role: Option<String>,
+    /// The user's name.
+    pub user: Option<String>,
+    /// Whether the connection has a subscription.
+    pub is_subscribed: Option<bool>,
 }
 
 #[cfg(test)]

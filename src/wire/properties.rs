@@ -227,7 +227,7 @@ impl Request {
             }
             Self::Pubsub(_) => (3, RequestKind::Watch, Nothing, Members, 0),
             Self::Script(_) => (3, RequestKind::Script, Nothing, Members, 1),
-            Self::ClientList(_) => (5, RequestKind::Status, Nothing, Members, PAGE_COST),
+            Self::ClientList(_) | Self::ClientKill(_) => (5, RequestKind::Status, Nothing, Members, PAGE_COST),
             Self::Drain => (1, RequestKind::Drain, Nothing, Members, 0),
             Self::Checkpoint(_) => (1, RequestKind::Checkpoint, GarbageCollection, Members, 0),
             Self::ServedTrees(_) => (5, RequestKind::Checkpoint, Nothing, Members, 0),
@@ -363,6 +363,7 @@ impl Reply {
             | Self::Fenced(_)
             | Self::Script(_)
             | Self::ClientList(_)
+            | Self::ClientKill(_)
             | Self::FetchPage { .. }
             | Self::LargeRecord(_)
             | Self::DirectRead(_)

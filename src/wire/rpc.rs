@@ -15,7 +15,7 @@ use crate::backup::{BackupReply, BackupRequest};
 use crate::blob::Blob;
 use crate::catalog::{CatalogReply, CatalogRequest};
 use crate::changes::{ChangesReply, ChangesRequest};
-use crate::client_list::ClientQuery;
+use crate::client_list::{ClientQuery, KillFilter};
 use crate::consensus::{Accept, Applied, Fenced, Prepare, Prepared, Submission, Vote};
 pub use crate::data::{
     CountReply, CountRequest, ExpiringPutRequest, GetRequest, KeyContext, KeyRead, PutAck, PutItem, PutRequest,
@@ -253,6 +253,8 @@ pub enum Request {
     MemoryLow,
     /// Protocol 5, peers only: return the owner's open promises without setting a fence. The reply is [`Reply::Fenced`].
     OpenPromises,
+    /// Protocol 5, peers only: close Redis connections. Release 0.4.0 rejects this request.
+    ClientKill(Box<KillFilter>),
 }
 
 impl Request {
@@ -376,6 +378,8 @@ pub enum Reply {
     LargeRecord(usize),
     /// Half of the root hash for each requested partition, in order. It is `None` if the replica cannot vouch for it.
     PartitionRoots(Vec<Option<u64>>),
+    /// The number of connections that [`Request::ClientKill`] has closed.
+    ClientKill(usize),
 }
 
 impl From<ExplainableRequest> for Request {
@@ -523,6 +527,11 @@ mod tests {
         let filter = crate::client_list::ClientFilter::All;
         let query = ClientQuery { role: "r".to_owned(), user: "u".to_owned(), filter };
         assert_eq!(hex(&Request::ClientList(query)), "3a0172017500");
+        assert_eq!(
+            hex(&Request::ClientKill(Box::new(KillFilter { id: Some(7), ..KillFilter::default() }))),
+            "410107000000000000"
+        );
+        assert_eq!(hex(&Reply::ClientKill(2)), "3602");
         assert_eq!(hex(&Reply::ClientList("l".to_owned())), "32016c");
         let key = StorageKeyRef { bucket: Bucket(1), key: Blob::copy(b"k") };
         assert_eq!(hex(&Request::FetchSmall { key, confirmed: true }), "3c01016b01");

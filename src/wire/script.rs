@@ -1,5 +1,5 @@
-//! Messages that synchronize the nodes' caches of Redis scripts. The caches are independent, so a lost message only
-//! causes a cache miss.
+//! Messages that synchronize the nodes' caches of Redis scripts, and control running scripts. The caches are independent, so a
+//! lost message only causes a cache miss.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,4 +17,8 @@ pub enum ScriptRequest {
     Fetch(ScriptId),
     /// Removes all scripts.
     Flush,
+    /// Sets the time limit of scripts in milliseconds. Zero restores the configured limit. Release 0.4.0 rejects this request.
+    SetTimeout(u64),
+    /// Aborts the slow scripts. The response is an empty source if there were any. Release 0.4.0 rejects this request.
+    Kill,
 }

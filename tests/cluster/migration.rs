@@ -12,6 +12,8 @@ use crate::resp_client::{Connection, Reply};
 
 /// A stream with pages, one without, and one without entries.
 const STREAMS: [&str; 3] = ["large", "small", "empty"];
+/// A key of each type.
+const KEYS: [&str; 7] = ["text", "visitors", "list", "hash", "set", "scores", "jobs"];
 
 async fn connect_to_redis(server: &Server) -> Connection {
     let responds = async || send_command(&server.socket(), "PING").is_ok_and(|reply| reply.starts_with("+PONG"));
@@ -25,8 +27,8 @@ async fn run_all(client: &mut Connection, commands: &[impl AsRef<str>]) {
     }
 }
 
-/// Starts Redis with the streams, and a cluster whose database 0 is atomic and whose database 1 is ordinary.
-async fn start(dir: &tempfile::TempDir) -> (Server, Cluster, Connection) {
+/// Starts Redis with the streams.
+async fn start_redis(dir: &tempfile::TempDir) -> Server {
     let mut commands = Vec::new();
     for number in 1..=250 {
         commands.push(format!("XADD large {}-{} job {number} state new", number * 200, 250 - number));
@@ -49,7 +51,12 @@ async fn start(dir: &tempfile::TempDir) -> (Server, Cluster, Connection) {
     commands.extend(others.map(str::to_owned));
     let server = Server::start(dir.path().to_owned());
     run_all(&mut connect_to_redis(&server).await, &commands).await;
+    server
+}
 
+/// Starts Redis with the streams, and a cluster whose database 0 is atomic and whose database 1 is ordinary.
+async fn start(dir: &tempfile::TempDir) -> (Server, Cluster, Connection) {
+    let server = start_redis(dir).await;
     let settings =
         ["--set=namespaces.default.atomic=true", "--set=redis.databases=default,plain", "--set=cluster.partitions=32"];
     let cluster = Cluster::start(&[&["--nodes", "1", "--storage", "memory", "--"][..], &settings[..]].concat()).await;
@@ -164,4 +171,87 @@ async fn streams_survive_imports_exports_and_backups() {
         assert_eq!(stderr(&result).matches("is a stream").count(), 3, "{}", stderr(&result));
     }
     assert_eq!(client.pipeline(&["SELECT 1", "DBSIZE"]).await[1], Reply::Integer(0));
+}
+
+/// Returns the values and expiry times of the keys that [`all_databases_move_in_and_back`] creates.
+async fn describe_databases(client: &mut Connection) -> Vec<String> {
+    run_all(client, &["SELECT 0"]).await;
+    let mut replies = describe(client).await;
+    for database in [0, 1, 5] {
+        run_all(client, &[format!("SELECT {database}")]).await;
+        let queries = [
+            "DBSIZE",
+            "GET text",
+            "PFCOUNT visitors",
+            "LRANGE list 0 -1",
+            "HMGET hash 0 599 600",
+            "HLEN hash",
+            "SORT set ALPHA",
+            "ZRANGE scores 0 -1 WITHSCORES",
+            "XPENDING jobs workers",
+        ];
+        replies.extend(client.pipeline(&queries).await.iter().map(Reply::to_string));
+        for key in KEYS {
+            // An import may move an expiry time by less than a second.
+            let Reply::Integer(time) = client.call(&format!("EXPIRETIME {key}")).await else { panic!("{key}") };
+            replies.push(format!("{key} expires at {}", time.div_euclid(100)));
+        }
+    }
+    replies
+}
+
+#[tokio::test]
+async fn all_databases_move_in_and_back() {
+    if !has_redis() {
+        return;
+    }
+    let redis_dir = tempfile::tempdir().unwrap();
+    let mut server = start_redis(&redis_dir).await;
+    let mut redis = connect_to_redis(&server).await;
+    let pairs: String = (0..600).map(|number| format!(" {number} m{number}")).collect();
+    for database in [0, 1, 5] {
+        let commands = [
+            format!("SELECT {database}"),
+            format!("SET text value{database} EXAT 4000000050"),
+            format!("PFADD visitors a b {database}"),
+            format!("RPUSH list {database}{pairs}"),
+            format!("HSET hash{pairs}"),
+            format!("SADD set{pairs}"),
+            format!("ZADD scores -inf first 0.1 second{pairs}"),
+            format!("EXPIREAT hash 4000000{database}50"),
+            format!("XADD jobs 1-{database} name mail"),
+            "XGROUP CREATE jobs workers 0".to_owned(),
+            "XREADGROUP GROUP workers bob STREAMS jobs >".to_owned(),
+        ];
+        run_all(&mut redis, &commands).await;
+    }
+    let expected = describe_databases(&mut redis).await;
+
+    let cluster = Cluster::start(&["--atomic", "--nodes", "1", "--", "--set=cluster.partitions=32"]).await;
+    let mut client = Connection::new(TcpStream::connect(cluster.field(0, "redis")).await.unwrap());
+    let dir = cluster.dir().display().to_string();
+    fs::write(format!("{dir}/in.rdb"), server.dump()).unwrap();
+    cli(&cluster, &format!("import {dir}/in.rdb --all-databases")).await;
+    assert_eq!(describe_databases(&mut client).await, expected);
+
+    cli(&cluster, &format!("backup create {dir}/backups")).await;
+    for source in [String::new(), format!(" --backup {dir}/backups")] {
+        let report = cli(&cluster, &format!("export {dir}/out.rdb --all-databases{source}")).await;
+        assert_eq!(report["database_namespaces"], json!({"0": "default", "1": "redis-db1", "5": "redis-db5"}));
+        server.restore(&fs::read(format!("{dir}/out.rdb")).unwrap());
+        assert_eq!(describe_databases(&mut connect_to_redis(&server).await).await, expected, "{source}");
+    }
+
+    // The payloads of `DUMP` have no expiry times, so those are set again.
+    let mut redis = connect_to_redis(&server).await;
+    run_all(&mut redis, &["FLUSHALL"]).await;
+    for database in [0, 1, 5] {
+        run_all(&mut client, &[format!("SELECT {database}")]).await;
+        run_all(&mut redis, &[format!("SELECT {database}")]).await;
+        for key in KEYS.iter().chain(STREAMS.iter().filter(|_| database == 0)) {
+            assert_eq!(copy(&mut client, &mut redis, key).await, Reply::ok(), "{key}");
+        }
+        run_all(&mut redis, &["EXPIREAT text 4000000050", &format!("EXPIREAT hash 4000000{database}50")]).await;
+    }
+    assert_eq!(describe_databases(&mut redis).await, expected);
 }

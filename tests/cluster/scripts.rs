@@ -29,3 +29,67 @@ async fn slow_script_blocks_only_its_key_and_can_be_killed() {
     assert_eq!(slow.receive().await.unwrap(), Reply::Nil);
     assert!(other.call("SCRIPT KILL").await.is_error_with("NOTBUSY"));
 }
+
+/// Runs until it is aborted.
+const ENDLESS: &str = "EVAL redis.call('incr','count');repeat\tuntil\tfalse 0";
+
+// Workers wait at every node. Their commands must not start another sequencer, which would abort the script.
+#[tokio::test]
+async fn atomic_script_outlasts_the_request_timeout() {
+    let arguments = ["--atomic", "--storage", "memory", "--", "--set=cluster.partitions=32"];
+    let cluster = Cluster::start(&arguments).await;
+    let connect = async |node| Connection::new(TcpStream::connect(cluster.field(node, "redis")).await.unwrap());
+    let work = async |node| loop {
+        let mut worker = connect(node).await;
+        while worker.send(&["BRPOP jobs 1"]).await.is_ok()
+            && let Ok(reply) = worker.receive().await
+        {
+            assert!(!reply.is_error(), "{reply}");
+        }
+    };
+
+    let scenario = async {
+        // The limit changes on the sequencer, whichever node that is.
+        for node in 0..3 {
+            let mut client = connect(node).await;
+            assert_eq!(client.call(&format!("CONFIG SET script-timeout-ms {}", 100 + node)).await, Reply::ok());
+            let reply = client.call(ENDLESS).await.to_string();
+            assert!(reply.contains(&format!("time limit of {} ms", 100 + node)), "{reply}");
+        }
+
+        let mut client = connect(0).await;
+        assert_eq!(client.call("CONFIG SET script-timeout-ms 7000").await, Reply::ok());
+        let reply = client.call(ENDLESS).await.to_string();
+        assert!(reply.contains("time limit of 7000 ms"), "{reply}");
+
+        assert_eq!(client.call("CONFIG SET script-timeout-ms 0").await, Reply::ok());
+        assert!(client.call("CONFIG GET script-timeout-ms").await.to_string().contains("30000"));
+        for node in 0..3 {
+            let mut killer = connect(node).await;
+            client.send(&[ENDLESS]).await.unwrap();
+            eventually("the script is killed", async || killer.call("SCRIPT KILL").await == Reply::ok()).await;
+            let reply = client.receive().await.unwrap();
+            assert!(reply.is_error_with("ERR the script wrote nothing because it was killed"), "{reply}");
+        }
+        assert_eq!(client.call("GET count").await, Reply::Nil);
+    };
+    tokio::select! {
+        biased;
+        () = scenario => {}
+        _ = futures_util::future::join_all((0..3).map(work)) => {}
+    }
+}
+
+#[tokio::test]
+async fn info_has_the_figures_of_the_process() {
+    let cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
+    let info = Connection::new(TcpStream::connect(cluster.field(0, "redis")).await.unwrap()).call("INFO").await;
+    let Reply::Bulk(text) = info else { panic!("{info}") };
+    let text = String::from_utf8_lossy(&text);
+    let number = |name: &str| -> f64 {
+        let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+        value.unwrap_or_else(|| panic!("{name} is missing")).parse().unwrap()
+    };
+    assert!(number("used_memory_peak") >= number("used_memory") && number("mem_fragmentation_ratio") > 0.0);
+    assert!(number("used_cpu_sys") + number("used_cpu_user") > 0.0);
+}

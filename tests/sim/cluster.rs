@@ -115,6 +115,8 @@ pub(crate) struct Setup {
     pub(crate) is_cpu_bound: bool,
     /// Makes the Redis listeners disconnect subscribers that may have missed a message.
     pub(crate) disconnects_at_gap: bool,
+    /// Whether listeners close a connection instead of reporting that an atomic namespace is unavailable.
+    pub(crate) disconnects_in_outage: bool,
     /// The master name under which the Redis listeners answer Sentinel clients.
     pub(crate) sentinel_name: Option<&'static str>,
     /// The namespace of Redis database 1.
@@ -485,6 +487,7 @@ impl Cluster {
             prefixes,
             databases: [Namespace::default()].into_iter().chain(self.setup.second_database.clone()).collect(),
             disconnects_at_gap: self.setup.disconnects_at_gap,
+            disconnects_in_outage: self.setup.disconnects_in_outage,
             sentinel_name: self.setup.sentinel_name.map(str::to_owned),
             ..listeners::settings()
         };

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use dynamomini::common::env::Env;
 use dynamomini::node::{DisconnectReason, Node, RedisMeters};
-use dynamomini::resp::{ScriptLimits, Settings, StreamListener};
+use dynamomini::resp::{ScriptSettings, Settings, StreamListener};
 
 use crate::linearizability::workload::Servers;
 use crate::resp_client::Connection;
@@ -23,7 +23,7 @@ const PIPE_BYTES: usize = 64 * 1024;
 pub(crate) fn settings() -> Settings {
     // Simulated time stands still during a script, so the time limit is enforced by counting instructions. One million
     // instructions count as one millisecond.
-    let scripts = ScriptLimits { timeout: Duration::from_millis(1), memory: 1 << 20 };
+    let scripts = ScriptSettings { timeout: Some(Duration::from_millis(1)), memory: 1 << 20 };
     Settings { timeout: COMMAND_TIMEOUT, scripts, ..Settings::default() }
 }
 

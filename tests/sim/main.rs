@@ -82,3 +82,4 @@ mod traces;
 mod transport;
 mod trims;
 mod watch;
+mod workers;

@@ -52,7 +52,7 @@ fn each_kind_is_recorded_with_its_remedy() {
             ("CONFIG SET maxmemory 1", "CONFIG SET maxmemory", "configured by its file"),
             ("CONFIG SET notify-keyspace-events KEA", "CONFIG SET notify-keyspace-events", "PUBLISH"),
             ("PSUBSCRIBE __keyspace@0__:*", "a subscription to keyspace notifications", "PUBLISH"),
-            ("MULTI; SET a 1; SET b 1; SET c 1; EXEC", "MULTI on several keys", "per-key"),
+            ("MULTI; SET a 1; SET b 1; SET c 1; EXEC", "MULTI on several keys", "make the namespace atomic"),
             ("MULTI; KEYS *; EXEC", "KEYS inside MULTI", "outside MULTI"),
             ("WATCH a b; MULTI; EXEC", "WATCH with several keys", "watch one key"),
             ("EVAL redis.call('mget','a','b') 0", "used a second key", "only one key"),

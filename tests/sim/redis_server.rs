@@ -150,6 +150,14 @@ fn info_counts_live_keys_and_commands() {
         }
         assert!(info(&mut client, "cmdstat_incr").await.unwrap().ends_with("failed_calls=1"));
         assert_eq!(info(&mut client, "db1").await, None);
+
+        assert_eq!(client.call(&format!("SET session {} PX 10", "x".repeat(64))).await, Reply::ok());
+        sleep(Duration::from_secs(30)).await;
+        assert_eq!(info(&mut client, "expired_keys").await.unwrap(), "1");
+        write_keys(&mut client, 100).await;
+        sleep(Duration::from_secs(2)).await;
+        let rate: u64 = info(&mut client, "instantaneous_ops_per_sec").await.unwrap().parse().unwrap();
+        assert!((10..=51).contains(&rate), "{rate}");
     });
 }
 

@@ -81,8 +81,8 @@ impl fmt::Display for Event {
                 if *atomic {
                     writeln!(f, "\nEvery Redis database is atomic, as in a standalone Redis.")?;
                 } else {
-                    writeln!(f, "\nTo replace a standalone Redis, with job queues and scripts on several keys:")?;
-                    writeln!(f, "  {} dev --atomic --dir atomic", program::name())?;
+                    let command = format!("{} dev --atomic --dir atomic", program::name());
+                    writeln!(f, "\nFor job queues, and scripts or transactions on several keys: {command}")?;
                 }
                 let dir = if *default_dir { String::new() } else { format!(" --dir {}", program::shell_quote(dir)) };
                 write!(f, "\nCtrl-C stops the cluster; `{} dev{dir}` restarts it with its data.", program::name())

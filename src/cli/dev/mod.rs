@@ -64,7 +64,7 @@ const HELP: &str = "Examples:
   dynamomini dev --atomic
   dynamomini dev --nodes 5 --storage redis --dir trial
   dynamomini dev add
-  dynamomini dev -- --redis-transactions per-key
+  dynamomini dev -- --redis-pipelines ordered
   dynamomini dev --zones 3 -- --set storage.durability=interval --log-level debug
 
 Once all nodes are serving requests, the command prints a line that starts with \"ready\".

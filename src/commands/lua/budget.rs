@@ -21,12 +21,6 @@ pub struct ScriptLimits {
     pub memory: usize,
 }
 
-impl Default for ScriptLimits {
-    fn default() -> Self {
-        Self { timeout: Duration::from_secs(1), memory: 64 * 1024 * 1024 }
-    }
-}
-
 /// The reason why a script was stopped. A script cannot catch an abort, and the writes of an aborted script are
 /// discarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -69,6 +69,30 @@ fn restores_older_encodings() {
 }
 
 #[test]
+fn restores_own_payloads() {
+    let map = Arc::<Map>::default();
+    for (create, query) in [
+        ("set k text", "get k"),
+        ("rpush k b a", "lrange k 0 -1"),
+        ("hset k f v", "hgetall k"),
+        ("sadd k m", "smembers k"),
+        ("zadd k 1.5 a -inf b", "zrange k 0 -1 withscores"),
+        ("xadd k 1 f v; xgroup create k g 0; xreadgroup group g c streams k >", "xinfo stream k full"),
+    ] {
+        run(&map, &format!("del k; {create}"));
+        let expected = run(&map, query);
+        let dumped = executor(&map).run(table::find(b"dump").unwrap(), &["dump".into(), "k".into()]);
+        let Ok(Reply::Bulk(dumped)) = dumped else { panic!("{create}: {dumped:?}") };
+        let native = dump::native_payload(&executor(&map).read(&"k".into()).unwrap().value.unwrap());
+        for payload in [dumped, native] {
+            let other = Arc::default();
+            restore(&other, payload).unwrap();
+            assert_eq!(run(&other, query), expected);
+        }
+    }
+}
+
+#[test]
 fn checks_version_and_checksum() {
     let body = BODIES[0].0;
     let mut flipped = payload(body, 9).to_vec();

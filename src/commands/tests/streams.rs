@@ -208,12 +208,13 @@ fn commands_on_too_many_entries_fail_without_reading_them() {
     let entry = |ms| StreamEntry { id: id(ms), fields: vec![("f".into(), "v".into())] };
     let entries = (1..=len).map(entry).collect();
     let map = paged(&Stream { entries, last_id: id(len), entries_added: len, ..half_read(0) });
-    for line in ["xrange s - +", "xrevrange s + -", "xread streams s 0", "xinfo stream s full count 0", "copy s t"] {
+    for line in ["xrange s - +", "xrevrange s + -", "xinfo stream s full count 0", "copy s t"] {
         let (reply, cost) = run_cold(&map, line);
         assert!(reply.contains("limit of 100000") && cost.loaded <= 16, "{line}: {reply:.80} {cost:?}");
     }
 
     *map.cache.lock() = None;
+    assert!(run(&map, "xread streams s 0").starts_with("*1 *2 $1 s *100000 "));
     assert!(run(&map, "xreadgroup group g c count 99999 streams s >").starts_with("*1 *2 $1 s *10000 "));
 }
 
@@ -260,7 +261,40 @@ fn repeated_keys_and_ids_are_limited() {
         format!("xread streams{}{}", " s".repeat(count), " 0".repeat(count)),
         format!("xclaim s g c 0{} force", " 1".repeat(count)),
     ] {
-        assert!(run(&map, &line).starts_with("-ERR the values exceed"), "{line}");
+        let reply = run(&map, &line);
+        assert!(reply.starts_with('*') && reply.len() < limits::REDIS_TRANSACTION_REPLY_MAX, "{line}: {reply:.80}");
+    }
+}
+
+// Small entries come first, so the average size says nothing about the large ones.
+#[test]
+fn deliveries_end_at_a_size_and_load_little_more() {
+    const SMALL: u64 = 1_000;
+    const LEN: u64 = SMALL + 200;
+    let large = Bytes::from(vec![b'x'; 1_000_000]);
+    let mut stream = half_read(0);
+    for ms in 1..=LEN {
+        let value = if ms <= SMALL { "v".into() } else { large.clone() };
+        stream.entries.push(StreamEntry { id: id(ms), fields: vec![("f".into(), value)] });
+        stream.groups[0].pending.push(PendingEntry {
+            id: id(ms),
+            consumer: "c".into(),
+            delivered_ms: 1,
+            deliveries: 1,
+        });
+    }
+    let map = paged(&Stream { last_id: id(LEN), entries_added: LEN, ..stream });
+
+    let ids: Vec<String> = (1..=LEN).map(|ms| ms.to_string()).collect();
+    for (line, start) in [
+        ("xreadgroup group g c streams s 0".to_owned(), "*1 *2 $1 s *1005 "),
+        ("xautoclaim s g d 0 0 count 2000".to_owned(), "*3 $6 1006-0 *1005 "),
+        (format!("xclaim s g c 0 {}", ids.join(" ")), "*1005 "),
+        ("xreadgroup group g c streams s >".to_owned(), "*1 *2 $1 s *1005 "),
+        ("xreadgroup group g c streams s s > >".to_owned(), "*1 *2 $1 s *5 *2 $6 1006-0 "),
+    ] {
+        let (reply, cost) = run_cold(&map, &line);
+        assert!(reply.starts_with(start) && cost.loaded <= 100, "{line:.40}: {reply:.80} {cost:?}");
     }
 }
 

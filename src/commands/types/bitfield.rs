@@ -4,9 +4,8 @@ use bytes::{Bytes, BytesMut};
 use dynamomini_model::collection::Value;
 
 use crate::args::{integer, is};
-use crate::limits;
 use crate::reply::{CommandError, CommandResult, Reply};
-use crate::types::bits::BAD_OFFSET;
+use crate::types::bits::check_offset;
 use crate::types::strings::string;
 use crate::update::{KeyState, Parsed, UpdateContext, Write, update};
 
@@ -53,7 +52,7 @@ impl Field {
             [b'#', index @ ..] => number(index).and_then(|index| index.checked_mul(width)),
             bits => number(bits),
         };
-        let offset = offset.filter(|offset| offset / 8 < limits::VALUE_MAX).ok_or(BAD_OFFSET)?;
+        let offset = check_offset(offset)?;
         Ok(Self { is_signed, width, offset })
     }
 

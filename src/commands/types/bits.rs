@@ -11,14 +11,25 @@ use crate::reply::{CommandError, CommandResult, Reply};
 use crate::types::strings::{byte_range, string};
 use crate::update::{KeyState, Parsed, UpdateContext, Write, update};
 
-pub(super) const BAD_OFFSET: CommandError =
-    CommandError::from_static("ERR bit offset is not an integer or out of range");
+const BAD_OFFSET: CommandError = CommandError::from_static("ERR bit offset is not an integer or out of range");
+/// The number of bits that a string can have in Redis.
+const REDIS_BITS_MAX: u64 = 1 << 32;
+
+/// Checks a bit offset, which is `None` if the argument is not a natural number.
+pub(super) fn check_offset(offset: Option<usize>) -> Result<usize, CommandError> {
+    match offset {
+        Some(offset) if offset / 8 < limits::VALUE_MAX => Ok(offset),
+        Some(offset) if (offset as u64) < REDIS_BITS_MAX => Err(CommandError::err(format!(
+            "bit offset is not an integer or out of range: a bitmap is limited to {} bits; divide it among several keys",
+            8 * limits::VALUE_MAX
+        ))),
+        _ => Err(BAD_OFFSET),
+    }
+}
 
 /// Parses a bit offset into a byte index and a bit mask.
 fn parse_bit_offset(arg: &Bytes) -> Result<(usize, u8), CommandError> {
-    let offset = integer(arg).ok().and_then(|offset| usize::try_from(offset).ok());
-    let offset = offset.filter(|offset| offset / 8 < limits::VALUE_MAX);
-    let offset = offset.ok_or(BAD_OFFSET)?;
+    let offset = check_offset(integer(arg).ok().and_then(|offset| usize::try_from(offset).ok()))?;
     Ok((offset / 8, 0x80 >> (offset % 8)))
 }
 

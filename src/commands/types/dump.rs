@@ -1,10 +1,10 @@
-//! `DUMP` and `RESTORE`. The payload of `DUMP` is DynamoMini's stored encoding plus a checksum, which Redis cannot read.
-//! `RESTORE` also accepts the payloads of Redis.
+//! `DUMP` and `RESTORE`. `DUMP` returns a payload in the format of Redis. `RESTORE` also accepts a *native* payload, which is
+//! DynamoMini's stored encoding plus a checksum. `RENAME` sends such payloads, and `DUMP` returned them up to release 0.4.0.
 
 use bytes::Bytes;
 use dynamomini_model::collection::stream::Stream;
 use dynamomini_model::collection::{CollectionError, EncodedValue, Value};
-use dynamomini_model::rdb::{DumpValue, Payload, RdbError, hash_expiry};
+use dynamomini_model::rdb::{DumpValue, Payload, RdbError, hash_expiry, payload_of};
 use dynamomini_wire::command::Expiry;
 use ring::digest;
 
@@ -18,6 +18,8 @@ use crate::update::{KeyState, Put, Reserve, UpdateContext};
 const CHECKSUM_LEN: usize = 8;
 /// The memory for the first attempt to decode a payload of Redis, in addition to the size of the payload.
 const FIRST_ATTEMPT_BYTES: usize = 2048;
+/// The memory that a decoded stream takes for each stored byte, if all of its fields are empty.
+const STREAM_EXPANSION: usize = 32;
 
 fn checksum(stored: &[u8]) -> Vec<u8> {
     digest::digest(&digest::SHA256, stored).as_ref()[..CHECKSUM_LEN].to_vec()
@@ -34,15 +36,15 @@ pub(crate) fn dump(_: &[Bytes], _: UpdateContext, current: KeyState) -> CommandR
         let encoded = value.read().encode().map_err(|error| too_large_to_dump(&error))?;
         value = EncodedValue::new(&encoded)?;
     }
-    Ok(Reply::Bulk(payload(&value)))
+    Ok(Reply::Bulk(payload_of(&value.read())?.into()))
 }
 
 fn too_large_to_dump(error: &CollectionError) -> CommandError {
     CommandError::err(format!("{error} for DUMP; use `dynamomini export` instead"))
 }
 
-/// Returns the payload from which `RESTORE` recreates a value.
-pub fn payload(value: &EncodedValue) -> Bytes {
+/// Returns the native payload of a value.
+pub fn native_payload(value: &EncodedValue) -> Bytes {
     [&value.stored()[..], &checksum(value.stored())].concat().into()
 }
 
@@ -77,7 +79,7 @@ pub(crate) fn restore(args: &[Bytes], now_ms: u64, reserve: Reserve<'_>) -> Resu
 
     let stored = args[3].slice(..args[3].len().saturating_sub(CHECKSUM_LEN));
     let value = if checksum(&stored) == args[3][stored.len()..] {
-        own_value(&stored, reserve)?
+        native_value(&stored, reserve)?
     } else {
         redis_value(&args[3], now_ms, &mut expiry, reserve)?
     };
@@ -86,10 +88,8 @@ pub(crate) fn restore(args: &[Bytes], now_ms: u64, reserve: Reserve<'_>) -> Resu
     Ok(Put { value, expiry, reply: Reply::OK, if_exists })
 }
 
-/// Decodes a payload of `DUMP`. Anyone can compute its checksum, so a stream is checked and encoded again.
-fn own_value(stored: &Bytes, reserve: Reserve<'_>) -> Result<Value, CommandError> {
-    /// The memory that a decoded stream takes for each stored byte, if all of its fields are empty.
-    const STREAM_EXPANSION: usize = 32;
+/// Decodes a native payload. Anyone can compute its checksum, so a stream is checked and encoded again.
+fn native_value(stored: &Bytes, reserve: Reserve<'_>) -> Result<Value, CommandError> {
     let value = Value::decode(stored)?;
     let Value::Stream(members) = &value else { return Ok(value) };
     reserve(STREAM_EXPANSION * stored.len())?;
@@ -99,10 +99,13 @@ fn own_value(stored: &Bytes, reserve: Reserve<'_>) -> Result<Value, CommandError
 
 /// Decodes a payload of Redis. A hash whose fields all expire can bring `expiry` forward.
 fn redis_value(payload: &Bytes, now_ms: u64, expiry: &mut Expiry, reserve: Reserve<'_>) -> Result<Value, CommandError> {
-    let max = limits::REDIS_PAYLOAD_MEMORY_MAX;
-    let mut limit = max.min(payload.len() + FIRST_ATTEMPT_BYTES);
+    let payload_bytes = payload.len();
     let payload =
         Payload::new(payload).ok_or(CommandError::from_static("ERR DUMP payload version or checksum are wrong"))?;
+    // Every stream that `DUMP` returns must fit.
+    let max =
+        if payload.is_plain_stream() { STREAM_EXPANSION * limits::VALUE_MAX } else { limits::REDIS_PAYLOAD_MEMORY_MAX };
+    let mut limit = max.min(payload_bytes + FIRST_ATTEMPT_BYTES);
 
     // Only decoding reveals how far a payload expands, so the reservation doubles until it suffices.
     let value = loop {

@@ -11,13 +11,13 @@ use dynamomini_wire::command::Expiry;
 use crate::args::{float, integer, is};
 use crate::reply::{CommandError, CommandResult, ErrorKind, Reply};
 use crate::update::{KeyState, Keys, Write};
-use crate::{limits, with_atomic_remedy};
+use crate::{atomic_remedy, limits};
 
 /// The error for a pattern with `*` outside an atomic namespace.
 pub const KEY_PATTERNS: CommandError = CommandError {
-    text: Cow::Borrowed(with_atomic_remedy!(
-        "CROSSSLOT BY and GET patterns read other keys, which is possible only within one atomic namespace; fetch \
-         the keys with MGET or HGET, or make the namespace atomic"
+    text: Cow::Borrowed(concat!(
+        "CROSSSLOT BY and GET patterns read other keys; ",
+        atomic_remedy!("fetch the keys with MGET or HGET")
     )),
     kind: ErrorKind::CrossSlot,
 };

@@ -117,12 +117,15 @@ pub struct Peers {
     /// Notified when a peer's message shows that the local layout or catalog is outdated, for example when the peer
     /// rejects a request because of an old layout.
     pub outdated: Notify,
+    /// The latest time at which any peer has ignored a probe.
+    latest_silence: RwLock<Option<Instant>>,
 }
 
 impl Peers {
     /// Creates an empty pool. [`Peers::reconcile`] adds the connections.
     pub fn new(endpoint: &Endpoint, settings: &LinkSettings, local_node: NodeId, env: &Env) -> Arc<Self> {
         Arc::new(Self {
+            latest_silence: RwLock::default(),
             local_node,
             endpoint: endpoint.clone(),
             settings: settings.clone(),
@@ -245,7 +248,13 @@ impl Peers {
     pub fn mark_silent(&self, node: NodeId) {
         if let Some(peer) = self.get(node) {
             peer.silent.set_for(SILENCE_DURATION);
+            *self.latest_silence.write() = Some(Instant::now());
         }
+    }
+
+    /// Checks whether some peer has ignored a probe at or after this time.
+    pub fn has_had_silence(&self, since: Instant) -> bool {
+        self.latest_silence.read().is_some_and(|time| time >= since)
     }
 
     /// Skips the reconnect backoff for a member that is reported to be back.

@@ -29,6 +29,7 @@ use dynamomini_common::knobs::Knob;
 pub use edit::{Edit, Entry, Position};
 pub use inventory::{Audit, Inventory};
 pub use paged::{Cleanup, Header, Pages, Root};
+pub use tree::MissedLeaf;
 
 use crate::collection::paged::Paged;
 use crate::collection::stream::Stream;

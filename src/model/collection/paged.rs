@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::collection::cursor::Cursor;
 use crate::collection::range_tombstones::RangeTombstones;
-use crate::collection::tree::{Boundary, Changes, HashedName, PageWrites, Shape, Sort, Subtree, Tree};
+use crate::collection::tree::{Boundary, Changes, HashedName, MissedLeaf, PageWrites, Shape, Sort, Subtree, Tree};
 use crate::collection::{MAGIC, Member, Members, ValueKind, tree};
 use crate::hash::ClusterHash;
 use crate::internal_key::{InternalKey, PageSource};
@@ -354,6 +354,17 @@ impl Paged {
     pub(super) fn search_names(&self, is_before: &dyn Fn(&[u8]) -> bool) -> Option<Boundary<'_>> {
         let (tree, shape) = self.primary()?;
         tree.search(shape, &|_, name| is_before(name))
+    }
+
+    /// See [`Tree::end_at_size`].
+    pub(super) fn end_at_size(&self, indices: Range<usize>, bytes: usize) -> Option<usize> {
+        let (tree, shape) = self.primary()?;
+        Some(tree.end_at_size(shape, indices, bytes))
+    }
+
+    /// See [`Tree::missed_leaf`].
+    pub(super) fn missed_leaf(&self, is_before: &dyn Fn(&[u8]) -> bool) -> Option<MissedLeaf> {
+        self.root()?.primary.missed_leaf(is_before)
     }
 
     /// Returns the member with this name, and its index in the order of names.

@@ -153,6 +153,14 @@ pub(super) struct Boundary<'a> {
     pub(super) previous: Option<Member<'a>>,
 }
 
+/// A leaf that a command needs, and that is not available.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MissedLeaf {
+    page: u64,
+    /// The size of the leaf.
+    pub bytes: usize,
+}
+
 impl Child {
     /// Returns the contents of the page, which is a leaf if `height` is zero.
     fn load(&self, shape: Shape<'_>, height: u8) -> Option<&Node> {
@@ -378,6 +386,25 @@ impl Tree {
         is_complete.then(|| Members::of_slices(shape.kind, slices))
     }
 
+    /// Returns the end of the leading `indices` whose leaves reach a size of `bytes`. This reads no leaf.
+    pub(super) fn end_at_size(&self, shape: Shape<'_>, indices: Range<usize>, mut bytes: usize) -> usize {
+        indices.start + count_up_to_size(&self.children, self.height, shape, indices, &mut bytes)
+    }
+
+    /// Returns the leaf in which a [search](Self::search) ends, if that leaf has turned out to be unavailable.
+    pub(super) fn missed_leaf(&self, is_before: &dyn Fn(&[u8]) -> bool) -> Option<MissedLeaf> {
+        let mut children = &self.children[..];
+        for height in (0..=self.height).rev() {
+            let child = children[..children.partition_point(|child| is_before(&child.name))].last()?;
+            match child.node.get()?.as_deref() {
+                Some(Node::Inner(next)) => children = next,
+                Some(Node::Leaf(_)) => return None,
+                None => return (height == 0).then_some(MissedLeaf { page: child.page, bytes: child.bytes }),
+            }
+        }
+        None
+    }
+
     /// Like [`Self::members_at`], for a tree that may have stale entries.
     pub(super) fn entries_at(&self, shape: Shape<'_>, indices: Range<usize>) -> Option<Vec<NameEntry<'_>>> {
         let mut entries = Vec::new();
@@ -471,6 +498,35 @@ fn visit_slices<'a>(
         }
     }
     is_complete
+}
+
+/// Counts the leading members with these indices, until their leaves have used up `bytes`.
+fn count_up_to_size(
+    children: &[Child],
+    height: u8,
+    shape: Shape<'_>,
+    indices: Range<usize>,
+    bytes: &mut usize,
+) -> usize {
+    let mut count = 0;
+    for (child, within) in overlapping(children, indices) {
+        if height > 0
+            && (child.bytes > *bytes || within.len() < child.count)
+            && let Some(Node::Inner(next)) = child.load(shape, height)
+        {
+            count += count_up_to_size(next, height - 1, shape, within, bytes);
+        } else if height > 0 && child.node.get().is_some_and(Option::is_none) {
+            // The page is unavailable, so the result is discarded.
+            *bytes = 0;
+        } else {
+            count += within.len();
+            *bytes = bytes.saturating_sub(child.bytes);
+        }
+        if *bytes == 0 {
+            break;
+        }
+    }
+    count
 }
 
 /// Appends the members with these names. The first member of `children` has the index `start`. Returns whether all pages

@@ -20,7 +20,7 @@ mod write;
 pub use input::Chunks;
 pub use payload::Payload;
 pub use read::{DumpKey, DumpValue, DumpVersion, ExpiringField, Item, Parser, hash_expiry};
-pub use write::Writer;
+pub use write::{Writer, payload_of};
 
 /// An error from parsing a dump.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

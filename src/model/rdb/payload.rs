@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crate::collection::Value;
 use crate::rdb::input::Input;
 use crate::rdb::read::{DumpValue, DumpVersion, check_type, read_value};
-use crate::rdb::{Crc, RdbError};
+use crate::rdb::{Crc, RdbError, value_type};
 
 /// The format version of Redis 8.8.
 const REDIS_FORMAT_MAX: u16 = 14;
@@ -38,6 +38,11 @@ impl Payload {
         crc.add(summed);
         let version = DumpVersion::new(format == VALKEY_FORMAT, format.into());
         (crc.value() == u64::from_le_bytes(*checksum)).then(|| Self { body: payload.slice(..body.len()), version })
+    }
+
+    /// Checks whether the value is a stream in the encoding that [`payload_of`](super::payload_of) writes.
+    pub fn is_plain_stream(&self) -> bool {
+        self.body.first() == Some(&value_type::STREAM_2)
     }
 
     /// Decodes the value with at most `limit` bytes of memory, and returns it with the memory that it has taken. The

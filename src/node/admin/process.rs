@@ -8,6 +8,8 @@ use dynamomini_wire::examine::DiskSpace;
 use dynamomini_wire::status::ProcessUsage;
 use rustix::process::{Resource, getrlimit};
 
+use crate::UsageDetails;
+
 /// Returns the current resource usage of this process, or `None` if it is unavailable. Only Linux is supported.
 pub fn usage() -> Option<ProcessUsage> {
     match read() {
@@ -17,6 +19,17 @@ pub fn usage() -> Option<ProcessUsage> {
             None
         }
     }
+}
+
+/// Like [`usage`], for the further figures.
+pub fn usage_details() -> Option<UsageDetails> {
+    let stat = Stat::read().ok()?;
+    let peak_kib: u64 = read_system_value("/proc/self/status", "VmHWM:")?.parse().ok()?;
+    Some(UsageDetails {
+        user_cpu: stat.time(14).ok()?,
+        system_cpu: stat.time(15).ok()?,
+        peak_resident: peak_kib.saturating_mul(1024),
+    })
 }
 
 /// Returns the free and total space of the file system that contains `dir`.
@@ -35,28 +48,42 @@ pub fn disk(dir: &Path) -> Option<DiskSpace> {
     }
 }
 
+/// The contents of `/proc/self/stat`.
+struct Stat(String);
+
+impl Stat {
+    fn read() -> Result<Self, String> {
+        fs::read_to_string("/proc/self/stat").map(Self).map_err(|error| error.to_string())
+    }
+
+    /// Returns a field by its number in proc(5).
+    fn number(&self, field: usize) -> Result<u64, String> {
+        // The fields from number 3 on follow the parenthesized program name, which may contain any character.
+        let mut fields = self.0.rsplit(')').next().unwrap_or_default().split_whitespace();
+        let text = fields.nth(field - 3).ok_or("/proc/self/stat has too few fields")?;
+        text.parse().map_err(|error| format!("field {field} of /proc/self/stat: {error}"))
+    }
+
+    /// Returns a field that counts clock ticks.
+    fn time(&self, field: usize) -> Result<Duration, String> {
+        let ticks_per_second = rustix::param::clock_ticks_per_second().max(1);
+        Ok(Duration::from_millis(self.number(field)?.saturating_mul(1_000) / ticks_per_second))
+    }
+}
+
 fn read() -> Result<ProcessUsage, String> {
-    let stat = fs::read_to_string("/proc/self/stat").map_err(|error| error.to_string())?;
-    // The numeric fields follow the parenthesized program name, which may contain any character.
-    let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-    // Fields are numbered as in proc(5): the first one after the name is field 3.
-    let number = |field: usize| {
-        let text = fields.get(field - 3).ok_or("/proc/self/stat has too few fields")?;
-        text.parse::<u64>().map_err(|error| format!("field {field} of /proc/self/stat: {error}"))
-    };
-    let ticks_per_second = rustix::param::clock_ticks_per_second().max(1);
-    let to_duration = |ticks: u64| Duration::from_millis(ticks.saturating_mul(1_000) / ticks_per_second);
+    let stat = Stat::read()?;
     let boot = read_system_value("/proc/stat", "btime").and_then(|seconds| seconds.parse::<u64>().ok());
     let open_files = fs::read_dir("/proc/self/fd").map_err(|error| error.to_string())?.count();
     Ok(ProcessUsage {
         pid: std::process::id(),
-        cpu: to_duration(number(14)?.saturating_add(number(15)?)),
-        resident: number(24)?.saturating_mul(rustix::param::page_size() as u64),
-        virtual_bytes: number(23)?,
+        cpu: stat.time(14)?.saturating_add(stat.time(15)?),
+        resident: stat.number(24)?.saturating_mul(rustix::param::page_size() as u64),
+        virtual_bytes: stat.number(23)?,
         open_files: open_files as u64,
         open_files_max: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX),
-        threads: number(20)?,
-        started_s: boot.ok_or("/proc/stat has no btime")?.saturating_add(to_duration(number(22)?).as_secs()),
+        threads: stat.number(20)?,
+        started_s: boot.ok_or("/proc/stat has no btime")?.saturating_add(stat.time(22)?.as_secs()),
     })
 }
 
@@ -83,6 +110,8 @@ mod tests {
         let usage = usage().unwrap();
         assert_eq!(usage.pid, std::process::id());
         assert!(usage.resident > 100_000 && usage.virtual_bytes >= usage.resident, "{usage:?}");
+        let details = usage_details().unwrap();
+        assert!(details.peak_resident > 100_000 && details.user_cpu + details.system_cpu >= usage.cpu, "{details:?}");
         assert!(usage.open_files >= 3 && usage.open_files_max >= usage.open_files, "{usage:?}");
         let now = dynamomini_common::env::Env::real().wall_ms() / 1_000;
         assert!(usage.threads > 0 && usage.started_s <= now + 1 && usage.started_s + 3_600 > now, "{usage:?}");

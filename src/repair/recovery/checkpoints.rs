@@ -9,7 +9,6 @@ use std::time::Duration;
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::env::{pause, track};
-use dynamomini_gossip::members::peers::{CallOptions, Peers};
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::{Epoch, NodeId};
@@ -20,12 +19,12 @@ use dynamomini_storage::{EpochLineage, StoreError};
 use dynamomini_transport::Identity;
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::recovery::{Checkpoint, LastSeen, SeenWrite};
-use dynamomini_wire::rpc::{Reply, Request};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use rand::Rng;
 use tokio::time::{Instant, timeout};
 
+use crate::recovery::exchange::{MISSED_PURGE, exchange_checkpoint};
 use crate::recovery::pairs::{co_owners, owned_trees};
 use crate::recovery::{Founding, MACHINE_CRASHED, RETRY_INTERVAL, awaited, last_seen_writes, witnesses};
 use crate::{Repairer, limits};
@@ -41,8 +40,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 const SLOW_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The time for which [`Founding::Delayed`] waits for an existing cluster.
 const FOUNDING_DELAY: Duration = Duration::from_secs(5);
-/// The timeout for one checkpoint request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval between checkpoints while there are writes.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -52,9 +49,6 @@ const ROLLED_BACK: &str = "the store was rolled back to an older copy, or the no
 const LOST_RECORDS: &str = "the store has lost records; if no other replica has them, run `dynamomini accept-loss`";
 /// The reason for catching up when the store has lost nothing since it last began to catch up.
 const INTERRUPTED: &str = "the node had not caught up when it stopped";
-/// A special checkpoint sequence number. It marks a former or absent member that missed a purge of tombstones. If that
-/// node returns, its store counts as rolled back, whatever it contains.
-pub(super) const MISSED_PURGE: u64 = u64::MAX;
 
 /// Runs the startup query, and then the loop that writes and sends checkpoints and detects lost writes.
 pub(crate) async fn run(repairer: Arc<Repairer>) {
@@ -91,18 +85,6 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
             () = repairer.env.idle_tick(limits::POLL_INTERVAL), if !is_abstaining => {}
         }
     }
-}
-
-/// Sends `checkpoint` to a member. Returns the latest checkpoint and the latest writes that the member remembers for
-/// this node.
-pub(super) async fn exchange_checkpoint(
-    peers: &Peers,
-    peer: NodeId,
-    checkpoint: Option<Checkpoint>,
-) -> Option<LastSeen> {
-    let response = peers.request(peer, Request::Checkpoint(checkpoint), CallOptions::internal(REQUEST_TIMEOUT)).await;
-    track("exchange checkpoints with a member", peer, &response);
-    if let Ok(Reply::Checkpoint(seen)) = response { Some(seen) } else { None }
 }
 
 /// The checkpoints and writes that the other members remember for this node's store.

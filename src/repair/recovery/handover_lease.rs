@@ -4,7 +4,7 @@ use dynamomini_handles::NodeHandles;
 use dynamomini_wire::recovery::Checkpoint;
 use futures_util::future::join_all;
 
-use crate::recovery::checkpoints::{MISSED_PURGE, exchange_checkpoint};
+use crate::recovery::exchange::{MISSED_PURGE, exchange_checkpoint};
 
 /// The members' decision on a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

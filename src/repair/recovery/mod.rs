@@ -20,6 +20,7 @@ pub(super) mod accepted_loss;
 pub(super) mod awaited;
 pub(super) mod catch_up;
 pub(super) mod checkpoints;
+mod exchange;
 mod handover_lease;
 mod last_seen_writes;
 mod lost_hints;

@@ -17,7 +17,7 @@ use futures_util::future::join_all;
 use rand::RngExt;
 
 use crate::Repairer;
-use crate::recovery::checkpoints::{MISSED_PURGE, exchange_checkpoint};
+use crate::recovery::exchange::{MISSED_PURGE, exchange_checkpoint};
 use crate::recovery::pairs::{co_owners, pairs};
 use crate::sync::{Purpose, sync_pairs};
 

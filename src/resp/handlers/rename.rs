@@ -83,8 +83,14 @@ async fn move_value(
         }
 
         let expires_at = source.expires_at.unwrap_or(0).to_string().into();
-        let restore =
-            vec!["restore".into(), to.clone(), expires_at, dump::payload(value), "replace".into(), "absttl".into()];
+        let restore = vec![
+            "restore".into(),
+            to.clone(),
+            expires_at,
+            dump::native_payload(value),
+            "replace".into(),
+            "absttl".into(),
+        ];
         if !write_if_unchanged(scope, restore, destination_watch).await? {
             continue;
         }

@@ -5,7 +5,7 @@ mod clock;
 mod running;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,10 +25,32 @@ use crate::script_state::clock::Clock;
 use crate::script_state::running::Running;
 use crate::{limitation, limits};
 
+/// The default time limit of a script in an ordinary namespace, where a script has one key.
+const TIMEOUT: Duration = Duration::from_secs(1);
+/// The default in an atomic namespace, where one script of a job queue may delete its whole backlog.
+const ATOMIC_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The configured limits of the scripts that run on a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ScriptSettings {
+    /// The maximum running time. `None` selects a default that depends on the kind of namespace.
+    pub timeout: Option<Duration>,
+    /// The maximum memory in bytes.
+    pub memory: usize,
+}
+
+impl Default for ScriptSettings {
+    fn default() -> Self {
+        Self { timeout: None, memory: 64 * 1024 * 1024 }
+    }
+}
+
 /// The state that a node's listener and interpreter share.
 #[derive(Debug)]
 pub struct ScriptState {
-    pub(super) limits: ScriptLimits,
+    settings: ScriptSettings,
+    /// The time limit from `CONFIG SET` in milliseconds, or zero if the settings apply.
+    timeout_override_ms: AtomicU64,
     pub(super) cache: Cache,
     pub(super) running: Running,
     pub(super) clock: Clock,
@@ -42,9 +64,10 @@ pub struct ScriptState {
 
 /// Gives a node an interpreter that runs scripts within these limits. A command runs on a node that owns its key, so
 /// every node needs an interpreter, even a node that has no Redis listener.
-pub fn register_interpreter(node: &LocalClient, limits: ScriptLimits, env: &Env) -> Arc<ScriptState> {
+pub fn register_interpreter(node: &LocalClient, settings: ScriptSettings, env: &Env) -> Arc<ScriptState> {
     let state = Arc::new(ScriptState {
-        limits,
+        settings,
+        timeout_override_ms: AtomicU64::new(0),
         cache: Cache::default(),
         running: Running::default(),
         clock: Clock::new(env),
@@ -57,13 +80,24 @@ pub fn register_interpreter(node: &LocalClient, limits: ScriptLimits, env: &Env)
     state
 }
 
+impl ScriptState {
+    /// Sets the time limit until the node restarts. Zero restores the configured limit.
+    pub(super) fn set_timeout_ms(&self, timeout_ms: u64) {
+        self.timeout_override_ms.store(timeout_ms.min(limits::SCRIPT_TIMEOUT_MS_MAX), Ordering::Relaxed);
+    }
+}
+
 impl ScriptRuntime for ScriptState {
-    fn limits(&self) -> ScriptLimits {
-        self.limits
+    fn limits(&self, is_atomic: bool) -> ScriptLimits {
+        let timeout = match self.timeout_override_ms.load(Ordering::Relaxed) {
+            0 => self.settings.timeout.unwrap_or(if is_atomic { ATOMIC_TIMEOUT } else { TIMEOUT }),
+            timeout_ms => Duration::from_millis(timeout_ms),
+        };
+        ScriptLimits { timeout, memory: self.settings.memory }
     }
 
     fn with_memory(&self, attempt: &mut dyn FnMut(usize) -> Option<Abort>) {
-        let full = self.limits.memory;
+        let full = self.settings.memory;
         // The buffers of library functions may take as much memory again as the script's values.
         let reservation = Some(self.headroom.reserve(2 * full)).filter(|reservation| reservation.bytes == 2 * full);
         let memory = if reservation.is_some() { full } else { full.min(limits::SCRIPT_MEMORY_MIN) };
@@ -72,7 +106,7 @@ impl ScriptRuntime for ScriptState {
         // Most scripts need little memory. The others run again, one at a time, with as much as the node can spare.
         if abort == Some(Abort::Memory)
             && memory < full
-            && let Some(_turn) = self.large_script.try_lock_for(self.limits.timeout)
+            && let Some(_turn) = self.large_script.try_lock_for(self.limits(false).timeout)
         {
             self.headroom.invalidate();
             let reservation = self.headroom.reserve(2 * full);
@@ -114,6 +148,8 @@ impl ScriptRuntime for ScriptState {
             ScriptRequest::Fetch(id) => return self.cache.get(&id),
             ScriptRequest::Store(source) => _ = self.cache.insert(&source, Origin::Load),
             ScriptRequest::Flush => self.cache.clear(),
+            ScriptRequest::SetTimeout(timeout_ms) => self.set_timeout_ms(timeout_ms),
+            ScriptRequest::Kill => return (self.running.kill_slow() > 0).then(Bytes::new),
         }
         None
     }

@@ -97,7 +97,7 @@ impl SingleKey {
         } else {
             session.report_limitation("MULTI on several keys", limitation::TRANSACTION_KEYS);
             Err(CommandError::cross_slot(format!(
-                "the transaction uses several keys, which have different owners and cannot change atomically; {}",
+                "the transaction uses several keys; {}",
                 limitation::TRANSACTION_KEYS
             )))
         }

@@ -31,10 +31,7 @@ pub(super) fn reject_second_key(session: &ClientSession) -> CommandError {
 }
 
 fn second_key() -> CommandError {
-    CommandError::cross_slot(format!(
-        "WATCH supports one key, because different keys have different owners; {}",
-        limitation::WATCH_KEYS
-    ))
+    CommandError::cross_slot(format!("WATCH supports one key in an ordinary namespace; {}", limitation::WATCH_KEYS))
 }
 
 /// A key with the state in which `WATCH` found it.

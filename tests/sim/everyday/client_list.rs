@@ -153,3 +153,37 @@ fn size_is_limited() {
         assert!(reply.is_error_with("ERR CLIENT LIST takes at most"), "{reply}");
     });
 }
+
+#[test]
+fn kills_own_connections_on_all_nodes() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
+        for node in 1..=3 {
+            let users = "app nopass *:get\nother nopass *:get\nroot nopass *:*".parse().unwrap();
+            cluster.configure_listener(node, Settings { users: Some(users), ..settings() });
+        }
+        sleep(Duration::from_secs(3)).await;
+        let mut caller = connect(&cluster, 1, "app", "caller").await;
+        let mut worker = connect(&cluster, 2, "app", "worker").await;
+        let mut subscriber = connect(&cluster, 3, "app", "subscriber").await;
+        let mut stranger = connect(&cluster, 3, "other", "stranger").await;
+        assert!(!subscriber.call("SUBSCRIBE news").await.is_error());
+        let worker_id = worker.call("CLIENT ID").await;
+        let stranger_id = stranger.call("CLIENT ID").await;
+
+        assert!(caller.call("CLIENT KILL USER other").await.is_error_with("NOPERM"));
+        assert_eq!(caller.call(&format!("CLIENT KILL ID {stranger_id}")).await, Reply::Integer(0));
+        assert_eq!(caller.call(&format!("CLIENT KILL ID {worker_id} TYPE pubsub")).await, Reply::Integer(0));
+        assert_eq!(caller.call(&format!("CLIENT KILL ID {worker_id}")).await, Reply::Integer(1));
+        assert!(worker.receive().await.is_err());
+        assert_eq!(caller.call("CLIENT KILL USER app").await, Reply::Integer(1));
+        assert!(subscriber.receive().await.is_err());
+        assert_eq!(caller.call("CLIENT KILL USER app SKIPME no").await, Reply::Integer(1));
+        assert!(caller.receive().await.is_err());
+
+        assert_eq!(names(&mut stranger, "CLIENT LIST").await, ["stranger"]);
+        let mut root = connect(&cluster, 2, "root", "root").await;
+        assert_eq!(root.call("CLIENT KILL USER other").await, Reply::Integer(1));
+        assert!(stranger.receive().await.is_err());
+    });
+}

@@ -133,7 +133,7 @@ fn several_keys_need_the_setting() {
         let cluster = start(simulation, three_nodes()).await;
         let mut client = cluster.listeners.connection(1);
         for commands in ["SET a 1; SET b 1", "MSET a 1 b 1", "SET a 1; GET b"] {
-            assert_aborts(&mut client, &format!("MULTI; {commands}; EXEC"), "redis.transactions = \"per-key\"").await;
+            assert_aborts(&mut client, &format!("MULTI; {commands}; EXEC"), "make the namespace atomic").await;
         }
 
         cluster.configure_listener(1, per_key());

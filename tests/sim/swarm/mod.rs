@@ -151,12 +151,12 @@ fn absent_member_returns_during_a_second_failure() {
 #[test]
 fn hung_disk_is_reported() {
     let mut reported = 0;
-    for seed in 1..=4 {
-        let mut plan =
-            Plan::new(seed).only(|name| ["RedisClients", "NativeClients", "MoreNodes", "Atomic"].contains(&name));
+    let has_mostly_hung_disks = |plan: &Plan| plan.faults.contains(&Fault::HungDisk) && plan.faults.len() <= 2;
+    for plan in (1..).map(Plan::new).filter(has_mostly_hung_disks).take(5) {
+        let seed = plan.seed;
+        let kept = ["RedisClients", "NativeClients", "MoreNodes", "Atomic", "RedisStorage", "HungDisk"];
+        let mut plan = plan.only(|name| kept.contains(&name));
         plan.features.insert(Feature::Outage);
-        plan.features.extend((seed == 4).then_some(Feature::RedisStorage));
-        plan.faults.insert(Fault::HungDisk);
         let report = run(&plan);
         assert_eq!(report.violations, [], "seed {seed}");
         reported += usize::from(report.situations.contains(&Situation::LastingDiskFault));

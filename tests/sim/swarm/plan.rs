@@ -117,12 +117,14 @@ pub(super) enum Feature {
     Absence,
     /// Another member is killed just before the absent one returns.
     SecondFailure,
+    /// Listeners close connections while an atomic namespace is unavailable.
+    OutageDisconnects,
     /// The ownership change removes one of three nodes. No seed selects this, because some applications need three nodes.
     TooFewNodes,
 }
 
 /// Every feature, with the percentage of seeds that select it. Features that need much simulated time are rarer.
-const FEATURES: [(Feature, u32); 56] = [
+const FEATURES: [(Feature, u32); 57] = [
     (Feature::MoreNodes, 40),
     (Feature::Sites, 25),
     (Feature::LossyNetwork, 40),
@@ -179,6 +181,7 @@ const FEATURES: [(Feature, u32); 56] = [
     (Feature::ColdStart, 8),
     (Feature::Absence, 4),
     (Feature::SecondFailure, 50),
+    (Feature::OutageDisconnects, 25),
 ];
 
 /// Every knob, with the divisors from which a seed chooses.
@@ -411,6 +414,7 @@ impl Plan {
             waits_for_unreadable_disk: true,
             is_cpu_bound: self.has(Feature::CpuBound),
             disconnects_at_gap: self.has(Feature::StrictSubscribers),
+            disconnects_in_outage: self.has(Feature::OutageDisconnects),
             sentinel_name: self.has(Feature::Sentinel).then_some("swarm"),
             ..Setup::default()
         }

@@ -6,8 +6,8 @@ use dynamomini_model::collection::stream::{ConsumerState, GroupState, PendingSca
 use crate::args::{is, parse_integer};
 use crate::reply::{CommandError, CommandResult, Reply};
 use crate::types::streams::{
-    PENDING_MEMORY, check_reply_size, clamp_count, entry_reply, id_reply, increment, no_key_or_group, open_group,
-    parse_id, parse_start, save,
+    DELIVERED_BYTES_MAX, PENDING_MEMORY, ReplyBudget, clamp_count, entry_reply, id_reply, increment, no_key_or_group,
+    open_group, parse_id, parse_start, save,
 };
 use crate::update::Keys;
 
@@ -130,10 +130,13 @@ pub(crate) fn xclaim(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
         stream.put_group(&group);
     }
     let mut replies = Vec::new();
-    let mut reply_bytes = 0;
+    let mut budget = ReplyBudget::new(DELIVERED_BYTES_MAX);
     for id in ids {
-        check_reply_size(reply_bytes)?;
+        if budget.is_used_up() {
+            break;
+        }
         if !stream.has_entry(id) {
+            budget.charge_miss(&stream, id);
             stream.remove_pending(&group, id)?;
             continue;
         }
@@ -142,9 +145,7 @@ pub(crate) fn xclaim(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
             None if is_forced => 1,
             _ => continue,
         };
-        let reply = claim.take(keys, &mut stream, &group, id, deliveries)?;
-        reply_bytes += reply.size();
-        replies.push(reply);
+        replies.push(budget.charge(claim.take(keys, &mut stream, &group, id, deliveries)?));
     }
     save(keys, &args[1], stream, &[])?;
     Ok(Reply::Array(replies))
@@ -174,18 +175,20 @@ pub(crate) fn xautoclaim(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
     let mut attempts = count.saturating_mul(ATTEMPTS_PER_CLAIM);
     let mut claimed = Vec::new();
     let mut deleted = Vec::new();
+    let mut budget = ReplyBudget::new(DELIVERED_BYTES_MAX);
     let cursor = loop {
         let Some(pending) = scan.next(&stream, &group)? else { break StreamId::MIN };
-        if attempts == 0 || claimed.len() + deleted.len() == count {
+        if attempts == 0 || claimed.len() + deleted.len() == count || budget.is_used_up() {
             break pending.id;
         }
         attempts -= 1;
         if !stream.has_entry(pending.id) {
+            budget.charge_miss(&stream, pending.id);
             keys.reserve(PENDING_MEMORY)?;
             stream.remove_pending(&group, pending.id)?;
             deleted.push(id_reply(pending.id));
         } else if claim.is_idle(pending.delivered_ms) {
-            claimed.push(claim.take(keys, &mut stream, &group, pending.id, pending.deliveries)?);
+            claimed.push(budget.charge(claim.take(keys, &mut stream, &group, pending.id, pending.deliveries)?));
         }
     };
     save(keys, &args[1], stream, &[])?;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use dynamomini_model::collection::stream::{
     COUNTER_MAX, GroupState, InvalidStream, StoredEntry, StoredStream, StreamId,
 };
-use dynamomini_model::collection::{EncodedValue, ValueKind};
+use dynamomini_model::collection::{EncodedValue, MissedLeaf, ValueKind};
 use dynamomini_model::event_flags::EventFlag;
 
 use crate::limits;
@@ -31,6 +31,12 @@ const PENDING_MEMORY: usize = 512;
 /// The number of entries that `XREADGROUP` delivers at most, whatever its `COUNT` is. Each is written, so a consumer
 /// that is far behind would otherwise hold up the namespace, or exceed the size of a transaction with every attempt.
 const DELIVERED_MAX: usize = 10_000;
+
+/// The size at which the reply of `XREADGROUP`, `XCLAIM` or `XAUTOCLAIM` ends. The entries stay pending if the reply does
+/// not arrive in time, so it must be small enough for a slow link.
+const DELIVERED_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// The size at which the reply of `XREAD` ends. With the entry that crosses it, the reply still fits into a transaction.
+const READ_BYTES_MAX: usize = limits::REDIS_TRANSACTION_REPLY_MAX - limits::VALUE_MAX;
 
 /// The number of consumers that a group may have beyond one for each entry, before a new one needs free space.
 const SPARE_CONSUMERS: usize = 1_000;
@@ -214,10 +220,37 @@ fn check_reply_entries(count: usize) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Checks the size of a reply that is about to grow. A command can repeat a key or an ID, so the size of the stream does
-/// not limit its reply.
-fn check_reply_size(bytes: usize) -> Result<(), CommandError> {
-    if bytes > limits::REDIS_REPLY_MAX { Err(CommandError::values_too_large()) } else { Ok(()) }
+/// The size that is left for a reply which may end early. The entry that uses it up is still included.
+#[derive(Debug)]
+struct ReplyBudget {
+    bytes: usize,
+    latest_miss: Option<MissedLeaf>,
+}
+
+impl ReplyBudget {
+    fn new(bytes: usize) -> Self {
+        Self { bytes, latest_miss: None }
+    }
+
+    fn is_used_up(&self) -> bool {
+        self.bytes == 0
+    }
+
+    /// Charges a part of the reply, and returns it.
+    fn charge(&mut self, reply: Reply) -> Reply {
+        self.bytes = self.bytes.saturating_sub(reply.size());
+        reply
+    }
+
+    /// Charges the leaf of an entry that seems absent because the leaf is not loaded yet. A run whose results are
+    /// discarded then requests no more leaves than the next run can use.
+    fn charge_miss(&mut self, stream: &StoredStream, id: StreamId) {
+        if let Some(leaf) = stream.missed_leaf(id)
+            && self.latest_miss.replace(leaf) != Some(leaf)
+        {
+            self.bytes = self.bytes.saturating_sub(leaf.bytes);
+        }
+    }
 }
 
 fn help_reply(lines: &[&'static str]) -> Reply {

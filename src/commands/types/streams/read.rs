@@ -9,10 +9,11 @@ use dynamomini_wire::blob;
 use dynamomini_wire::blob::Blob;
 
 use crate::args::{Args, integer, is, parse_integer};
+use crate::limits;
 use crate::reply::{CommandError, CommandResult, Reply};
 use crate::types::streams::{
-    DELIVERED_MAX, PENDING_MEMORY, check_reply_size, clamp_count, entries_added_up_to, entry_replies, entry_reply,
-    first_indices, has_gap_from, id_reply, increment, no_key_or_group, open, parse_id, save,
+    DELIVERED_BYTES_MAX, DELIVERED_MAX, PENDING_MEMORY, READ_BYTES_MAX, ReplyBudget, clamp_count, entries_added_up_to,
+    entry_reply, first_indices, has_gap_from, id_reply, increment, no_key_or_group, open, parse_id, save,
 };
 use crate::update::Keys;
 
@@ -145,9 +146,8 @@ pub(crate) fn xread(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
     }
 
     let mut streams = Vec::new();
-    let mut reply_bytes = 0;
+    let mut budget = ReplyBudget::new(if options.reader.is_some() { DELIVERED_BYTES_MAX } else { READ_BYTES_MAX });
     for (key, id) in options.keys.iter().zip(options.ids) {
-        check_reply_size(reply_bytes)?;
         // A plain read outlasts its key, but a group is deleted with it.
         if has_blocked && keys.read(key)?.value.is_none_or(|value| value.kind() != ValueKind::Stream) {
             if options.reader.is_some() {
@@ -156,14 +156,12 @@ pub(crate) fn xread(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
             continue;
         }
         let entries = match options.reader {
-            Some(reader) => read_as_consumer(keys, key, id, reader, &options)?,
-            None => read_after(keys, key, id, options.count)?,
+            Some(reader) => read_as_consumer(keys, key, id, reader, &options, &mut budget)?,
+            None => read_after(keys, key, id, options.count, &mut budget)?,
         };
         if let Some(entries) = entries {
-            let entries = Reply::Array(entries);
-            reply_bytes += entries.size();
-            streams.push((Reply::Bulk(key.clone()), entries));
-            if has_blocked {
+            streams.push((budget.charge(Reply::Bulk(key.clone())), Reply::Array(entries)));
+            if has_blocked || budget.is_used_up() {
                 break;
             }
         }
@@ -174,7 +172,7 @@ pub(crate) fn xread(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
 /// The entries that one stream contributes to a reply. `None` leaves the stream out.
 type Served = Result<Option<Vec<Reply>>, CommandError>;
 
-fn read_after(keys: &dyn Keys, key: &Bytes, id: &[u8], count: Option<usize>) -> Served {
+fn read_after(keys: &dyn Keys, key: &Bytes, id: &[u8], count: Option<usize>, budget: &mut ReplyBudget) -> Served {
     let stream = open(keys, key)?;
     let after = match id {
         b"$" => return Ok(None),
@@ -186,12 +184,20 @@ fn read_after(keys: &dyn Keys, key: &Bytes, id: &[u8], count: Option<usize>) -> 
         _ => parse_id(id)?,
     };
     let Some(stream) = stream else { return Ok(None) };
-    let indices = indices_after(&stream, after, count.unwrap_or(usize::MAX));
-    if indices.is_empty() { Ok(None) } else { entry_replies(keys, &stream, indices).map(Some) }
+    let count = count.unwrap_or(usize::MAX).min(limits::STREAM_COMMAND_ENTRIES_MAX);
+    let mut replies = Vec::new();
+    for entry in stream.entries_at(indices_after(&stream, after, count, budget))? {
+        replies.push(budget.charge(entry_reply(keys, &entry)?));
+        if budget.is_used_up() {
+            break;
+        }
+    }
+    Ok(Some(replies).filter(|replies| !replies.is_empty()))
 }
 
-fn indices_after(stream: &StoredStream, after: StreamId, count: usize) -> Range<usize> {
-    after.successor().map_or(0..0, |first| first_indices(stream.entries_between(first, StreamId::MAX), count))
+fn indices_after(stream: &StoredStream, after: StreamId, count: usize, budget: &ReplyBudget) -> Range<usize> {
+    let Some(first) = after.successor() else { return 0..0 };
+    stream.limit_to_size(first_indices(stream.entries_between(first, StreamId::MAX), count), budget.bytes)
 }
 
 fn read_as_consumer(
@@ -200,6 +206,7 @@ fn read_as_consumer(
     id: &[u8],
     reader: Reader<'_>,
     options: &ReadOptions<'_>,
+    budget: &mut ReplyBudget,
 ) -> Served {
     let mut stream = open(keys, key)?.unwrap_or_default();
     let Some(group) = stream.group(reader.group)? else {
@@ -219,8 +226,8 @@ fn read_as_consumer(
                  an empty result set.",
             ));
         }
-        b">" => deliver_new(keys, &mut stream, group, reader.consumer, count, options.is_acknowledged)?,
-        _ => deliver_again(keys, &mut stream, &group, reader.consumer, parse_id(id)?, count)?,
+        b">" => deliver_new(keys, &mut stream, group, reader.consumer, count, options.is_acknowledged, budget)?,
+        _ => deliver_again(keys, &mut stream, &group, reader.consumer, parse_id(id)?, count, budget)?,
     };
     save(keys, key, stream, &[])?;
     Ok(entries)
@@ -234,8 +241,9 @@ fn deliver_new(
     consumer: &Bytes,
     count: usize,
     is_acknowledged: bool,
+    budget: &mut ReplyBudget,
 ) -> Served {
-    let indices = indices_after(stream, group.last_id, count);
+    let indices = indices_after(stream, group.last_id, count, budget);
     if indices.is_empty() {
         return Ok(None);
     }
@@ -263,7 +271,10 @@ fn deliver_new(
             }
             stream.add_pending(&group, &consumer, entry.id, now_ms, 1);
         }
-        replies.push(entry_reply(keys, &entry)?);
+        replies.push(budget.charge(entry_reply(keys, &entry)?));
+        if budget.is_used_up() {
+            break;
+        }
     }
     stream.put_group(&group);
     Ok(Some(replies))
@@ -277,6 +288,7 @@ fn deliver_again(
     consumer: &Bytes,
     after: StreamId,
     count: usize,
+    budget: &mut ReplyBudget,
 ) -> Served {
     let now_ms = keys.context().now_ms;
     let consumer = stream.touch_consumer(group, consumer, now_ms)?;
@@ -285,14 +297,19 @@ fn deliver_again(
 
     let mut replies = Vec::new();
     let mut scan = PendingScan::new(first_indices(indices, count), count);
-    while let Some(pending) = scan.next(stream, group)? {
+    while !budget.is_used_up()
+        && let Some(pending) = scan.next(stream, group)?
+    {
         keys.reserve(PENDING_MEMORY + consumer.name.len())?;
         match stream.entry(pending.id) {
             Some(entry) => {
                 stream.add_pending(group, &consumer, entry.id, now_ms, increment(pending.deliveries));
-                replies.push(entry_reply(keys, &entry)?);
+                replies.push(budget.charge(entry_reply(keys, &entry)?));
             }
-            None => replies.push(Reply::Array(vec![id_reply(pending.id), Reply::NullArray])),
+            None => {
+                budget.charge_miss(stream, pending.id);
+                replies.push(Reply::Array(vec![id_reply(pending.id), Reply::NullArray]));
+            }
         }
     }
     Ok(Some(replies))

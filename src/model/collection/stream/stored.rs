@@ -9,7 +9,7 @@ use crate::collection::stream::layout::{
     ConsumerState, GROUPS, GroupState, MALFORMED, METADATA, Metadata, PendingName, PendingValue, StoredEntry,
 };
 use crate::collection::stream::{InvalidStream, PendingEntry, StreamId, layout};
-use crate::collection::tree::Boundary;
+use crate::collection::tree::{Boundary, MissedLeaf};
 use crate::collection::{EncodedValue, Member, Value, ValueKind};
 use crate::limits;
 
@@ -195,6 +195,18 @@ impl StoredStream {
     /// Returns the entries with these indices.
     pub fn entries_at(&self, indices: Range<usize>) -> Result<Vec<StoredEntry>, InvalidStream> {
         self.members_at(indices).into_iter().map(|(name, value)| StoredEntry::decode(&name, value)).collect()
+    }
+
+    /// Shortens a range of entries, so that reading them loads little more than `bytes`.
+    pub fn limit_to_size(&self, indices: Range<usize>, bytes: usize) -> Range<usize> {
+        let Some(paged) = self.paged.as_ref().and_then(|value| value.paged.as_ref()) else { return indices };
+        indices.start..paged.end_at_size(indices.clone(), bytes).unwrap_or(indices.start)
+    }
+
+    /// Returns the leaf of an entry, if a lookup of that entry has failed because the leaf is not available.
+    pub fn missed_leaf(&self, id: StreamId) -> Option<MissedLeaf> {
+        let name = layout::entry_name(id);
+        self.paged.as_ref()?.paged.as_ref()?.missed_leaf(&|other| other <= &name[..])
     }
 
     /// Returns the ID of the entry with this index, or [`StreamId::MIN`] if there is none.
