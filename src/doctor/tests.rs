@@ -410,7 +410,7 @@ fn clock_skew() {
 #[test]
 fn certificate_expiry_anywhere_in_chain() {
     let finding = single_finding(|report| report.certificates[0] = certificate("CN=n1", true, 10));
-    assert_finding(&finding, Kind::CertificateExpiry, Severity::Warning, &["n1"], &["expires in 10d", "certs renew"]);
+    assert_finding(&finding, Kind::CertificateExpiry, Severity::Warning, &["n1"], &["expires in 10d", "DIR renew"]);
     let finding = single_finding(|report| report.certificates[0] = certificate("CN=n1", true, -1));
     assert_finding(&finding, Kind::CertificateExpiry, Severity::Critical, &["n1"], &["has expired"]);
     let finding = single_finding(|report| report.certificates[0] = certificate("", true, 10));
