@@ -156,6 +156,15 @@ impl ClientError {
         }
     }
 
+    /// Returns whether a write failed only because stores are out of memory or disk space.
+    pub fn is_full(&self) -> bool {
+        match self {
+            Self::Rejected(error) => error.is_full(),
+            Self::Quorum(error) => ServeError::Quorum(error.clone()).is_full(),
+            _ => false,
+        }
+    }
+
     /// Returns whether a write that failed with this error may be visible now or become visible later.
     pub fn may_have_applied(&self) -> bool {
         match self {
@@ -265,7 +274,24 @@ impl From<ViewError> for ClientError {
 
 #[cfg(test)]
 mod tests {
+    use dynamomini_wire::error::ServeError as NodeError;
+    use dynamomini_wire::rpc::Verb;
+
     use super::*;
+
+    #[test]
+    fn full_stores_are_recognized_in_rejections_and_quorum_errors() {
+        let full = NodeError::store_full("no space").into_public();
+        let quorum = |reason: String| {
+            let missing = vec![("n1".parse().unwrap(), reason)];
+            let error =
+                QuorumError { verb: Verb::Write, needed: 2, got: vec![], missing, may_appear: false, trace: None };
+            ClientError::Quorum(Box::new(error))
+        };
+        assert!(quorum(full.to_string()).is_full());
+        assert!(!quorum("is down".to_owned()).is_full());
+        assert!(ClientError::from(full).is_full());
+    }
 
     #[test]
     fn server_side_errors_include_trace_id() {
