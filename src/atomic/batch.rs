@@ -316,10 +316,7 @@ impl BatchRunner {
             return None;
         }
 
-        // A long script has started in time if it only runs again with the keys that it has missed.
-        let has_started =
-            || now < running.request.deadline && environment.draft.lock().batch.transaction.has_run_long();
-        let attempt = if running.request.is_overdue(index, now) && !has_started() {
+        let attempt = if running.request.is_overdue(index, now) {
             environment.draft.lock().batch.transaction = TransactionState::default();
             let text = "timed out waiting for earlier transactions in the atomic namespace".to_owned();
             Attempt::failed(ServeError::Overloaded(text))
@@ -328,7 +325,15 @@ impl BatchRunner {
             environment.draft.lock().batch.notifications.source = Source { session, sequence, index };
             let seed = self.seed(&running.request.bundle, index);
             let output_limits = OutputLimits { bytes_max: output_max, needs_permit: running.request.permit.is_none() };
-            self.attempt(environment, &transactions[index].0, seed, false, None, &output_limits)
+            let transaction = &transactions[index].0;
+            let attempt = self.attempt(environment, transaction, seed, false, None, &output_limits);
+            let has_run_long = || {
+                now.elapsed() >= limits::SCRIPT_BATCH_TIME || environment.draft.lock().batch.transaction.has_run_long()
+            };
+            if has_script(environment, transaction) && has_run_long() {
+                running.request.long_script = Some(index);
+            }
+            attempt
         };
         if let Some(bytes) = self.size_to_withhold(&running, &attempt, &environment.draft) {
             running.outcomes.push(Ok(Output::Withheld(bytes)));
@@ -723,13 +728,9 @@ impl BatchRunner {
     pub(super) fn is_expensive(&self, environment: &Environment) -> bool {
         let requests = self.current.iter().map(|running| &running.request).chain(&self.queue);
         let mut transactions = requests.flat_map(|request| &request.bundle.transactions);
-        let is_expensive = |encoded: &[u8]| environment.interpreter.as_ref().is_some_and(|it| it.is_expensive(encoded));
+        let is_large = |transaction: &Transaction| matches!(transaction, Transaction::Commands { encoded, .. } if encoded.len() > BATCH_BYTES);
         environment.draft.lock().batch.loaded_bytes > Knob::TransactionSize.size(BATCH_BYTES)
-            || transactions.any(|(transaction, _)| match transaction {
-                Transaction::Commands { encoded, .. } => encoded.len() > BATCH_BYTES || is_expensive(encoded),
-                Transaction::KeyCommand(_, command) => is_expensive(&command.encoded),
-                _ => false,
-            })
+            || transactions.any(|(transaction, _)| is_large(transaction) || has_script(environment, transaction))
     }
 
     /// Takes the response to a transaction's bundle, which [`Self::commit`] would otherwise send.
@@ -840,6 +841,16 @@ impl BatchRunner {
         self.is_closed = false;
         std::mem::take(&mut self.work).completed
     }
+}
+
+/// Checks whether a transaction has a command that may run for a long time.
+fn has_script(environment: &Environment, transaction: &Transaction) -> bool {
+    let encoded: &[u8] = match transaction {
+        Transaction::Commands { encoded, .. } => encoded,
+        Transaction::KeyCommand(_, command) => &command.encoded,
+        _ => return false,
+    };
+    environment.interpreter.as_ref().is_some_and(|interpreter| interpreter.is_expensive(encoded))
 }
 
 /// Checks that each key and collection that has grown since a savepoint could fit into a cache.

@@ -18,7 +18,7 @@ use dynamomini_gossip::members::peers::{CallOptions, PeerError, unexpected};
 use dynamomini_model::internal_key::InternalKey;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::storage_health::StorageHealth;
-use dynamomini_model::types::{Consistency, NodeId, TraceId};
+use dynamomini_model::types::{Consistency, Namespace, NodeId, TraceId};
 use dynamomini_placement::view::ClusterView;
 use dynamomini_wire::atomic::{Bundle, BundleReply, Output, Relay, Transaction};
 use dynamomini_wire::error::ServeError;
@@ -116,7 +116,7 @@ impl Delivery {
             place.check(&view)?;
             // The previous attempt may have changed this node's opinion of the owners.
             let mut owners: SmallVec<[NodeId; 3]> = place.owners(&view).read.into();
-            owners.sort_by_key(|node| fitness(coordinator, *node));
+            owners.sort_by_key(|node| self.rank(&place.namespace, *node));
             attempts.reorder(&owners);
             let next = if view.is_atomic(&place.namespace) { attempts.start_next(Instant::now()) } else { None };
             let result = match next {
@@ -126,8 +126,7 @@ impl Delivery {
                         biased;
                         reply = late_reply(&mut abandoned, verb) => Ok(reply),
                         result = &mut response => result.map(BundleReply::into_plain),
-                        error = self.watch_overtime(node, bundle, deadline) => Err(sequencer_error(&view, node, error)),
-                        error = self.watch(node, bundle, limit) => {
+                        error = self.watch(node, bundle, limit, deadline) => {
                             if self.may_continue(place, node, bundle) {
                                 abandoned = Some(response);
                             }
@@ -168,8 +167,7 @@ impl Delivery {
                 backoff.next(&mut coordinator.env.rng("backoff"))
             };
             // A busy owner gives up just before the deadline. Another one would only abort the batch that keeps it busy.
-            let is_too_late = Instant::now() + coordinator.timeouts.replica / 4 >= start_deadline(bundle, deadline);
-            if is_too_late && error.may_have_applied() {
+            if Instant::now() >= self.failover_deadline(bundle, deadline) && error.may_have_applied() {
                 return Err(error);
             }
             if Instant::now() + delay + BACKOFF.0 >= retry_until || coordinator.env.is_stopping() {
@@ -182,6 +180,16 @@ impl Delivery {
                 attempts = self.plan_attempts(place, bundle, deadline);
             }
         }
+    }
+
+    /// Returns the fitness of an owner. Requests that time out behind a long script do not count against its sequencer,
+    /// because a second sequencer would abort that script.
+    fn rank(&self, namespace: &Namespace, node: NodeId) -> Fitness {
+        let fitness = fitness(&self.coordinator, node);
+        let is_only_busy = fitness != Fitness::Healthy
+            && self.progress.is_busy(namespace, node)
+            && !self.coordinator.peer(node).state().has_failed();
+        if is_only_busy { Fitness::Healthy } else { fitness }
     }
 
     /// Starts a pass over the owners, with the time limits for a bundle.
@@ -224,9 +232,27 @@ impl Delivery {
         bundle.wait.is_none() && !is_fallback
     }
 
-    /// Completes only if the owner is abandoned. The time limit does not apply while the owner makes progress, or while
-    /// every majority needs it.
-    async fn watch(&self, node: NodeId, bundle: &Bundle, limit: TimeLimit) -> PeerError {
+    /// Returns the time after which a bundle that may have run no longer moves to another owner.
+    fn failover_deadline(&self, bundle: &Bundle, deadline: Instant) -> Instant {
+        let start_deadline = start_deadline(bundle, deadline);
+        start_deadline.checked_sub(self.coordinator.timeouts.replica / 4).unwrap_or(start_deadline)
+    }
+
+    /// Completes only if the owner is abandoned.
+    async fn watch(&self, node: NodeId, bundle: &Bundle, limit: TimeLimit, deadline: Instant) -> PeerError {
+        let has_overtime = !bundle.overtime().is_zero();
+        tokio::select! {
+            biased;
+            error = self.watch_for_failover(node, bundle, limit) => return error,
+            () = sleep_until(self.failover_deadline(bundle, deadline)), if has_overtime => {}
+        }
+        sleep_until(start_deadline(bundle, deadline)).await;
+        Box::pin(self.watch_overtime(node, bundle)).await
+    }
+
+    /// Completes only if another owner should be tried. The time limit does not apply while the owner makes progress, or
+    /// while every majority needs it.
+    async fn watch_for_failover(&self, node: NodeId, bundle: &Bundle, limit: TimeLimit) -> PeerError {
         let coordinator = &self.coordinator;
         let limit = if bundle.is_poll() { TimeLimit::LongPoll } else { limit };
         let TimeLimit::HalfUntil(deadline) = limit else { return self.probe_owner(node, bundle, limit).await };
@@ -239,7 +265,9 @@ impl Delivery {
             while due + coordinator.timeouts.replica / 2 < deadline {
                 sleep_until(due).await;
                 // Few bundles take this long, so the future should not enlarge all of them.
-                if !self.is_indispensable(node, bundle) && !Box::pin(self.is_progressing(node, bundle)).await {
+                if !self.is_indispensable(node, bundle)
+                    && Box::pin(self.is_progressing(node, bundle)).await != Some(true)
+                {
                     return failover::abandon(coordinator, node, Stall::OutOfTime);
                 }
                 coverage::reached(Branch::AtomicBundleAwaited);
@@ -254,13 +282,10 @@ impl Delivery {
         }
     }
 
-    /// Completes only if a bundle is in its overtime, and its owner makes no progress.
-    async fn watch_overtime(&self, node: NodeId, bundle: &Bundle, deadline: Instant) -> PeerError {
-        if bundle.overtime().is_zero() {
-            return std::future::pending().await;
-        }
-        sleep_until(start_deadline(bundle, deadline)).await;
-        while Box::pin(self.is_progressing(node, bundle)).await {
+    /// Completes only if the owner of a bundle in its overtime makes no progress, or has stopped responding.
+    async fn watch_overtime(&self, node: NodeId, bundle: &Bundle) -> PeerError {
+        let has_reported = || self.progress.is_busy(&bundle.namespace, node);
+        while self.is_progressing(node, bundle).await.unwrap_or_else(has_reported) {
             sleep(self.coordinator.timeouts.replica / 2).await;
         }
         failover::abandon(&self.coordinator, node, Stall::OutOfTime)
@@ -271,6 +296,10 @@ impl Delivery {
         let coordinator = &self.coordinator;
         loop {
             let stall = failover::watch(coordinator, node, limit).await;
+            // The large steps of a long batch can delay the owner's responses.
+            if self.progress.is_busy(&bundle.namespace, node) {
+                continue;
+            }
             // A lossy link can stall for a probe interval. If every majority needs the owner, a second sequencer would
             // wait for it too, and its loads and conflicts would congest the link.
             if !coordinator.peer(node).loses_packets() || !self.is_indispensable(node, bundle) {
@@ -294,16 +323,21 @@ impl Delivery {
         failover::is_indispensable(coordinator, node, place.owners(&view).read, policy.n / 2 + 1)
     }
 
-    async fn is_progressing(&self, node: NodeId, bundle: &Bundle) -> bool {
+    /// Checks whether an owner makes progress with a bundle. Returns `None` if the owner does not respond.
+    async fn is_progressing(&self, node: NodeId, bundle: &Bundle) -> Option<bool> {
         let coordinator = &self.coordinator;
         if node == coordinator.id {
-            return self.progress.includes(&bundle.id());
+            return Some(self.progress.includes(&bundle.id()));
         }
         // The probes detect an owner that has stopped, so this timeout can be long enough for a busy owner.
         let time = failover::probe_interval(coordinator, node).max(coordinator.timeouts.replica / 4);
         let options = CallOptions::internal(time);
-        let reply = coordinator.peers.send(node, rpc::Request::IsProgressing(bundle.id()), options).await;
-        matches!(reply, Ok(Reply::IsProgressing(true)))
+        let reply = coordinator.peers.send(node, rpc::Request::IsProgressing(bundle.id()), options).await.ok()?;
+        let is_progressing = matches!(reply, Reply::IsProgressing(true));
+        if is_progressing {
+            self.progress.record_report(&bundle.namespace, node);
+        }
+        Some(is_progressing)
     }
 
     /// Sends a bundle to another node, and returns its response.
@@ -359,7 +393,7 @@ impl Delivery {
                 let reply = tokio::select! {
                     biased;
                     reply = self.call(&view, node, relayed.clone(), deadline) => reply,
-                    error = self.watch(node, &relayed, limit) => Err(sequencer_error(&view, node, error)),
+                    error = self.watch(node, &relayed, limit, deadline) => Err(sequencer_error(&view, node, error)),
                 };
                 if reply.is_err() {
                     // The sender may repeat the bundle at this node's own sequencer.
@@ -372,8 +406,7 @@ impl Delivery {
             let id = bundle.id();
             let copy = (has_lease && !is_poll).then(|| bundle.clone());
             let (respond, response) = oneshot::channel();
-            let respond = Some(respond);
-            self.enqueue(place, Request { bundle, deadline: lease, respond, deferrals: 0, permit: permit.take() })?;
+            self.enqueue(place, Request { permit: permit.take(), ..Request::new(bundle, lease, respond) })?;
             let response = tokio::select! {
                 biased;
                 response = response => response.ok(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use dynamomini_common::env::Env;
 use dynamomini_common::hash_map::HashMap;
-use dynamomini_model::types::Namespace;
+use dynamomini_model::types::{Namespace, NodeId};
 use dynamomini_wire::atomic::BundleId;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
@@ -22,9 +22,11 @@ enum Subject {
     /// All bundles that wait for the sequencer of a namespace.
     Sequencer(Namespace),
     Bundle(BundleId),
+    /// Another owner that has reported progress to this node.
+    Owner(Namespace, NodeId),
 }
 
-/// The bundles on this node whose senders should keep waiting.
+/// The bundles on this node whose senders should keep waiting, and the owners for which this node should keep waiting.
 pub(super) struct ActiveBundles {
     /// The time after a piece of work in which the sequencer is expected to commit its result.
     grace: Duration,
@@ -58,6 +60,16 @@ impl ActiveBundles {
     /// Records that a sequencer has just done substantial work.
     pub(super) fn record(&self, namespace: &Namespace) {
         self.set(Subject::Sequencer(namespace.clone()), Instant::now() + WORK_TIME_MIN + self.grace);
+    }
+
+    /// Records that another owner has reported progress.
+    pub(super) fn record_report(&self, namespace: &Namespace, node: NodeId) {
+        self.set(Subject::Owner(namespace.clone(), node), Instant::now() + 2 * self.grace);
+    }
+
+    /// Checks whether another owner has recently reported progress.
+    pub(super) fn is_busy(&self, namespace: &Namespace, node: NodeId) -> bool {
+        self.until.lock().get(&Subject::Owner(namespace.clone(), node)).is_some_and(|until| Instant::now() < *until)
     }
 
     /// Records that a sequencer has just loaded keys. Another owner would start with an empty cache, so a quick load counts as

@@ -17,6 +17,9 @@ pub(super) struct Request {
     pub(super) deferrals: u8,
     /// The memory for the reply of the first transaction, if the bundle has waited for it.
     pub(super) permit: Option<RecordPermit>,
+    /// The index of a script that has started in time and has run long. It may run again until `deadline`, after a miss
+    /// or a conflict.
+    pub(super) long_script: Option<usize>,
 }
 
 pub(super) enum Response {
@@ -28,6 +31,10 @@ pub(super) enum Response {
 }
 
 impl Request {
+    pub(super) fn new(bundle: Bundle, deadline: Instant, respond: oneshot::Sender<Response>) -> Self {
+        Self { bundle, deadline, respond: Some(respond), deferrals: 0, permit: None, long_script: None }
+    }
+
     /// Sends the response, unless one has been sent. The sender may have stopped waiting.
     pub(super) fn respond(&mut self, response: Result<BundleReply, ServeError>) {
         if let Some(sender) = self.respond.take() {
@@ -51,7 +58,8 @@ impl Request {
 
     /// Checks whether the sender has stopped waiting for a transaction. Its client may have written the key again.
     pub(super) fn is_overdue(&self, index: usize, now: Instant) -> bool {
-        self.deadline.saturating_duration_since(now) <= Duration::from_millis(self.bundle.transactions[index].1)
+        let margin_ms = if self.long_script == Some(index) { 0 } else { self.bundle.transactions[index].1 };
+        self.deadline.saturating_duration_since(now) <= Duration::from_millis(margin_ms)
     }
 }
 

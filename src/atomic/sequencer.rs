@@ -57,6 +57,8 @@ const IDLE_REGISTER_BYTES_MAX: usize = 16 * 1024;
 const READ_AHEAD_BYTES: usize = 8 * 1024 * 1024;
 /// Once a batch has loaded this much, each further step counts as progress.
 const LONG_LOAD_BYTES: usize = 1024 * 1024;
+/// The number of keys from which freeing the needs of a load would hold up the network threads.
+const MANY_KEYS: usize = 10_000;
 /// The time that a batch gets at least, in replica timeouts.
 const BATCH_TIMEOUTS_MIN: u32 = 4;
 /// The time between two searches for waiters whose lease has ended.
@@ -668,7 +670,7 @@ impl Sequencer {
             self.draft.lock().batch.key_count = count.map_or(KeyCount::Slow, KeyCount::Exact);
         }
         let flushed = Flushed { number: self.draft.lock().register.header.flush_number() };
-        for ((prefix, cursor), count) in needs.listings {
+        for ((prefix, cursor), count) in std::mem::take(&mut needs.listings) {
             let buckets = storage.list(&prefix, cursor, count, now_ms, flushed).await?;
             let mut draft = self.draft.lock();
             draft.load_listing(self.coordinator.locator, &self.place.keyspace, prefix, buckets);
@@ -713,6 +715,11 @@ impl Sequencer {
                 self.batch.lock().is_closed |= !has_room && index < required;
                 break;
             }
+        }
+
+        drop(reads);
+        if required >= MANY_KEYS {
+            self.coordinator.env.blocking(move || drop(needs)).await;
         }
         Ok(())
     }

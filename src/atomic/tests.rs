@@ -117,7 +117,7 @@ impl Fixture {
         let (sender, response) = oneshot::channel();
         let now = Instant::now();
         let deadline = now + Duration::from_secs(1);
-        self.batch.push(Request { bundle, deadline, respond: Some(sender), deferrals: 0, permit: None }, now);
+        self.batch.push(Request::new(bundle, deadline, sender), now);
         response
     }
 

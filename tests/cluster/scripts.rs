@@ -48,6 +48,14 @@ async fn atomic_script_outlasts_the_request_timeout() {
         }
     };
 
+    // These writes time out behind the script, which closes their connections.
+    let write = async |node| loop {
+        let mut writer = connect(node).await;
+        while writer.send(&["INCR heartbeats"]).await.is_ok() && writer.receive().await.is_ok() {
+            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        }
+    };
+
     let scenario = async {
         // The limit changes on the sequencer, whichever node that is.
         for node in 0..3 {
@@ -77,6 +85,7 @@ async fn atomic_script_outlasts_the_request_timeout() {
         biased;
         () = scenario => {}
         _ = futures_util::future::join_all((0..3).map(work)) => {}
+        _ = futures_util::future::join_all((0..3).map(write)) => {}
     }
 }
 
