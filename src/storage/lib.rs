@@ -607,13 +607,16 @@ impl Engine {
     }
 
     /// Returns the records without blocking if all of them are in memory, and `None` otherwise.
+    ///
+    /// A Redis server may have lost a cached record without the engine having noticed. The record is still the latest that
+    /// this store has acknowledged, so to the caller the loss happens after the read.
     pub fn get_cached(&self, storage_keys: &[StorageKey]) -> Option<Vec<StoredValue>> {
         self.check_read(storage_keys).ok()?;
         match self {
             Self::Memory(engine) => engine.get_cached(storage_keys),
             Self::Embedded(engine) => engine.get_cached(storage_keys),
             #[cfg(feature = "redis")]
-            Self::Redis(_) => None,
+            Self::Redis(engine) => engine.get_cached(storage_keys),
         }
     }
 

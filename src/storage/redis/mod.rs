@@ -1,6 +1,6 @@
 //! The Redis engine, for a dedicated Redis (6.0 or later) or Valkey server.
 //!
-//! Each call is one pipeline or script that also checks the *sentinel* (unrelated to Redis Sentinel). The sentinel is a
+//! Each call to the server is one pipeline or script that also checks the *sentinel* (unrelated to Redis Sentinel). The sentinel is a
 //! stored value that identifies the database's owner and epoch. A flushed, replaced or rolled-back database therefore
 //! never looks like missing keys: the engine renews the epoch and the caller retries. Durability depends on the
 //! server's configuration.

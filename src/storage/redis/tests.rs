@@ -310,7 +310,7 @@ async fn open_with_transactions(server: &TestServer) -> (Engine, Epoch) {
 async fn cached_overwrite_fails_after_data_loss() {
     let Some(server) = TestServer::start(&[]).await else { return };
     let (engine, mut epoch) = open_with_transactions(&server).await;
-    let cached = || inner(&engine).get_cached(&[storage_key(1, "a")]);
+    let cached = || engine.get_cached(&[storage_key(1, "a")]);
     for loss in ["FLUSHALL", "SWAPDB 0 1", "HINCRBY dm:meta seq -1", "DEL dm:meta"] {
         for confirms in [false, true] {
             let values = cached().expect("the last write is cached");
@@ -367,7 +367,7 @@ async fn abandoned_transaction_is_fenced_and_not_cached() {
     }
     assert!(link.uses_transactions());
     assert!(engine.write(epoch, vec![put(1, "a", "dropped")]).now_or_never().is_none());
-    assert!(!link.uses_transactions() && inner(&engine).get_cached(&[storage_key(1, "a")]).is_none());
+    assert!(!link.uses_transactions() && engine.get_cached(&[storage_key(1, "a")]).is_none());
     server.command("FLUSHALL").await.unwrap();
     assert_eq!(engine.write(epoch, vec![put(1, "b", "late")]).await, Err(StoreError::EpochChanged));
     assert_eq!(get(&engine, 1, "b").await, None);

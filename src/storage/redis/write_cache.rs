@@ -1,4 +1,4 @@
-//! A cache of the values that a session has written. It avoids reading a record from Redis before overwriting it.
+//! A cache of the values that a session has written. Reads and updates of those records need not fetch them from Redis.
 //!
 //! A value is cached once the server has acknowledged the write. The value is invalidated as soon as the next write to
 //! the same key starts. A write that gets no response therefore leaves no stale entry.
