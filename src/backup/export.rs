@@ -20,6 +20,8 @@ use crate::{jsonl, paged, rdb, waiting};
 
 /// The number of buffered bytes that triggers a write.
 const FLUSH_BYTES: usize = 256 * 1024;
+/// The number of keys between two reports of progress.
+const PROGRESS_KEYS: u64 = 1_000;
 
 /// The file format of an export.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,15 +65,17 @@ impl<'w> Exporter<'w> {
         }
     }
 
-    /// Scans a namespace with the read quorum `r`, and exports the keys that start with `prefix`.
+    /// Scans a namespace with the read quorum `r`, and exports the keys that start with `prefix`. Calls `on_progress`
+    /// with the total number of exported keys.
     pub fn add_cluster<'a>(
         &'a mut self,
         client: &'a Client,
         namespace: &'a Namespace,
         prefix: Bytes,
         r: Option<Consistency>,
+        on_progress: &'a dyn Fn(u64),
     ) -> LocalBoxFuture<'a, anyhow::Result<()>> {
-        Box::pin(self.add_scanned(client, namespace, prefix, r))
+        Box::pin(self.add_scanned(client, namespace, prefix, r, on_progress))
     }
 
     async fn add_scanned(
@@ -80,6 +84,7 @@ impl<'w> Exporter<'w> {
         namespace: &Namespace,
         prefix: Bytes,
         r: Option<Consistency>,
+        on_progress: &dyn Fn(u64),
     ) -> anyhow::Result<()> {
         let (client, is_atomic) = (&client.in_namespace(namespace.clone()), client.view().is_atomic(namespace));
         let mut scan = client.scan(prefix, ScanOptions { r, ..ScanOptions::default() });
@@ -93,6 +98,9 @@ impl<'w> Exporter<'w> {
             };
             if !is_open {
                 break;
+            }
+            if self.report.keys.is_multiple_of(PROGRESS_KEYS) {
+                on_progress(self.report.keys);
             }
         }
         Ok(())

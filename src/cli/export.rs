@@ -15,6 +15,7 @@ use serde_json::json;
 use crate::backup::{describe_sources, warn_if_partial};
 use crate::connect::{Connect, KeyEncoding};
 use crate::out_file::OutFile;
+use crate::status_line::StatusLine;
 use crate::{Context, output};
 
 /// Arguments of `export`.
@@ -107,7 +108,16 @@ impl Args {
             }
             (databases, existing)
         } else {
-            connect.run(context, async |client, config| {
+            let result = connect.run(context, async |client, config| {
+                // A write to a pipe can block, which would keep the handler of Ctrl-C from running.
+                let is_regular_file = file != Path::new("-") && (file.is_file() || !file.exists());
+                let start_status = || StatusLine::start(context, "0 keys exported", "the export is incomplete");
+                let status = is_regular_file.then(start_status).transpose()?;
+                let on_progress = |keys: u64| {
+                    if let Some(status) = &status {
+                        status.show(format!("{keys} keys exported"));
+                    }
+                };
                 let existing = namespaces::existing(client);
                 let databases = select(&config.namespace, &existing);
                 for namespace in databases.values() {
@@ -115,10 +125,12 @@ impl Args {
                 }
                 for (number, namespace) in &databases {
                     exporter.select_database(*number);
-                    exporter.add_cluster(client, namespace, prefix.clone(), config.r).await?;
+                    exporter.add_cluster(client, namespace, prefix.clone(), config.r, &on_progress).await?;
                 }
                 Ok((databases, existing))
-            })?
+            });
+            StatusLine::clear();
+            result?
         };
         others.retain(|other| !databases.values().any(|exported| exported == other));
 

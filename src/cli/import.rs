@@ -1,11 +1,7 @@
 //! `dynamomini import`: writes the keys from a JSON file or a Redis dump.
 
 use std::collections::BTreeMap;
-use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
-use std::pin::pin;
-use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use dynamomini_backup::dump::DumpOmissions;
@@ -14,18 +10,14 @@ use dynamomini_backup::namespaces;
 use dynamomini_backup::source::Source;
 use dynamomini_common::escape::{escape, join};
 use dynamomini_model::types::Namespace;
-use parking_lot::Mutex;
 use serde_json::json;
-use tokio::time::timeout;
 
-use crate::backup::interruption;
 use crate::connect::Connect;
+use crate::status_line::StatusLine;
 use crate::{AlreadyReported, Context, Usage, output};
 
 /// The number of keys between two updates of the progress line while a file is checked.
 const CHECK_PROGRESS_KEYS: u64 = 100_000;
-/// The time between two lines of progress if standard error is not a terminal.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Arguments of `import`.
 #[derive(Debug, clap::Args)]
@@ -81,12 +73,12 @@ impl Args {
         let mut databases = BTreeMap::new();
         let result = connect.run(context, async |client, config| {
             namespaces::require_target(client, &config.namespace)?;
-            let status = Status::start(context)?;
+            let status = StatusLine::start(context, "checking the input", "repeat the command to import all keys")?;
             if is_regular_file {
                 let others = check(open(database)?, &status)?.other_databases.into_keys().filter(|_| all_databases);
                 databases.extend(others.map(|number| (number, Namespace::of_redis_database(number))));
             }
-            status.show_counts(&report);
+            show_counts(&status, &report);
             // Create the namespaces of the additional databases with the settings of database 0's namespace, as the
             // Redis listener does.
             for namespace in databases.values() {
@@ -102,7 +94,7 @@ impl Args {
             }
             Ok(())
         });
-        show_progress("");
+        StatusLine::clear();
         result?;
         if all_databases {
             report.omissions.other_databases.clear();
@@ -125,42 +117,12 @@ impl Args {
     }
 }
 
-/// The latest line of progress.
-struct Status(Arc<Mutex<String>>);
-
-impl Status {
-    /// Starts a task that prints the line when a signal ends the program, and regularly if no terminal shows it.
-    fn start(context: &Context) -> anyhow::Result<Self> {
-        let line = Arc::new(Mutex::new("checking the input".to_owned()));
-        let status = Self(line.clone());
-        let interruption = interruption()?;
-        let is_logged = !std::io::stderr().is_terminal() && !context.output.is_json();
-        context.env.spawn("signals", async move {
-            let mut interruption = pin!(interruption);
-            while timeout(LOG_INTERVAL, &mut interruption).await.is_err() {
-                if is_logged {
-                    output::note(&line.lock());
-                }
-            }
-            show_progress("");
-            output::note(&format!("interrupted ({}); repeat the command to import all keys", line.lock()));
-            std::process::exit(1);
-        });
-        Ok(status)
-    }
-
-    fn show(&self, text: String) {
-        show_progress(&text);
-        *self.0.lock() = text;
-    }
-
-    fn show_counts(&self, report: &ImportReport) {
-        self.show(format!("{} imported, {} failed", report.written, report.failed));
-    }
+fn show_counts(status: &StatusLine, report: &ImportReport) {
+    status.show(format!("{} imported, {} failed", report.written, report.failed));
 }
 
 /// Reads the whole input without importing it, to detect corruption before anything is written.
-fn check(entries: ImportEntries, status: &Status) -> anyhow::Result<DumpOmissions> {
+fn check(entries: ImportEntries, status: &StatusLine) -> anyhow::Result<DumpOmissions> {
     let on_key = |keys: u64| {
         if keys.is_multiple_of(CHECK_PROGRESS_KEYS) {
             status.show(format!("{keys} keys checked"));
@@ -169,22 +131,16 @@ fn check(entries: ImportEntries, status: &Status) -> anyhow::Result<DumpOmission
     entries.check(on_key).context("nothing was imported")
 }
 
-fn show_progress(text: &str) {
-    if std::io::stderr().is_terminal() {
-        output::progress(text);
-    }
-}
-
-fn print_event(context: &Context, status: &Status, event: ImportEvent<'_>) -> anyhow::Result<()> {
+fn print_event(context: &Context, status: &StatusLine, event: ImportEvent<'_>) -> anyhow::Result<()> {
     let (key, field, message) = match event {
         ImportEvent::KeyFailed { key, error } => (key, "error", error),
         ImportEvent::KeyChanged { key, warning } => (key, "warning", warning),
         ImportEvent::Progress(report) => {
-            status.show_counts(report);
+            show_counts(status, report);
             return Ok(());
         }
     };
-    show_progress("");
+    StatusLine::clear();
     if context.output.is_json() {
         return context.output.line(&json!({"key": key, field: message}).to_string());
     }

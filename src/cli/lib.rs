@@ -45,6 +45,7 @@ mod ring;
 mod scan;
 mod set;
 mod status;
+mod status_line;
 mod suggest;
 mod table;
 mod tasks;

@@ -177,6 +177,8 @@ fn parse_change(
         );
         Err(CommandError::from_static(if is(name, "maxmemory") || is(name, "maxmemory-policy") {
             "ERR CONFIG SET failed: use the flags --max-bytes and --eviction of dynamomini namespace set"
+        } else if is(name, "lua-time-limit") || is(name, "busy-reply-threshold") {
+            "ERR CONFIG SET failed: a node never replies BUSY; script-timeout-ms sets the time after which it aborts a script"
         } else {
             "ERR CONFIG SET failed: a node is configured by its file, flags and environment"
         }))

@@ -736,6 +736,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 _ => false,
             };
         }
+        // A killed client must not take the end of its wait for a timeout.
+        if is_blocking && matches!(completed.reply, Reply::Null | Reply::NullArray) {
+            self.is_muted |= self.session.access.client.signal.is_killed();
+        }
         self.write(&completed);
         self.budget.remove(completed.bytes);
     }

@@ -1,4 +1,4 @@
-//! The replies that the workers of job queues get from a standalone listener while an atomic namespace is unavailable.
+//! The replies that the workers of job queues get while an atomic namespace is unavailable, or when they are killed.
 
 use std::time::Duration;
 
@@ -75,4 +75,20 @@ fn setting_restores_error_replies() {
         let late = errors.iter().filter(|error| error.to_string().contains("on a new connection")).count();
         assert!(!errors.is_empty() && losses <= late, "{request:?}: {errors:?}, {losses}");
     }
+}
+
+#[test]
+fn killed_worker_gets_no_reply() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        for command in ["BLPOP jobs 0", "BLMOVE jobs active LEFT LEFT 0", "XREAD BLOCK 0 STREAMS events $"] {
+            let mut worker = cluster.listeners.connection(1);
+            let id = worker.call("CLIENT ID").await;
+            worker.send(&[command]).await.unwrap();
+            sleep(Duration::from_secs(1)).await;
+            let killed = cluster.listeners.connection(2).call(&format!("CLIENT KILL ID {id}")).await;
+            assert_eq!(killed, Reply::Integer(1));
+            assert!(worker.receive().await.is_err(), "{command}");
+        }
+    });
 }

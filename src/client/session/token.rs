@@ -69,7 +69,9 @@ impl FromStr for SessionToken {
         };
         let bytes = URL_SAFE_NO_PAD.decode(text).ok();
         let contents = bytes.and_then(|bytes| postcard::from_bytes(&bytes).ok()).filter(is_valid);
-        contents.map(Self).ok_or_else(|| invalid("a token that a session has returned".to_owned()))
+        contents
+            .map(Self)
+            .ok_or_else(|| invalid("expected the complete text of a token from Session::token".to_owned()))
     }
 }
 
