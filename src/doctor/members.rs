@@ -276,7 +276,7 @@ pub(super) fn not_ready(queries: &[QueryResult], explained: &[NodeName]) -> Vec<
 fn not_ready_remedy(report: &NodeReport) -> String {
     // `accept-loss` only ends the wait for other members.
     if !report.not_ready.iter().any(|reason| reason.contains("; waiting for ")) {
-        return "correct the cause named above, if any; the node then becomes ready automatically".to_owned();
+        return "wait if the node is starting or catching up, and otherwise correct the cause named above; the node then becomes ready automatically".to_owned();
     }
     "start the members that it waits for; if one of them is permanently lost, replace or remove it, or give up the writes \
      that only it has with `dynamomini accept-loss --config FILE --node-data-dir DIR` on the waiting node's host"
