@@ -24,8 +24,9 @@ const HALF_LIFE: Duration = Duration::from_secs(10);
 /// The number of delivered packets that the estimate assumes in addition to the counted ones. They make the estimate
 /// fall to zero on an idle connection.
 const PRIOR_PACKETS: f64 = 20.0;
-/// The lowest loss rate at which packets are duplicated.
-const DUPLICATION_LOSS_MIN: f64 = 0.003;
+/// The lowest loss rate at which packets are duplicated. Below it, few requests gain anything, whereas on a link with jitter
+/// every further packet can delay those behind it.
+const DUPLICATION_LOSS_MIN: f64 = 0.006;
 /// The time for which packets are duplicated after a loss.
 const QUIET_PERIOD: Duration = Duration::from_secs(10);
 /// The longest time for which packets are duplicated without a break. A break delays the requests of a few round trips.
@@ -78,6 +79,11 @@ impl Counts {
         let single = (self.sent - self.duplicated).max(0.0) + PRIOR_PACKETS;
         let root = (single * single + 4.0 * self.duplicated * self.lost).sqrt();
         (2.0 * self.lost / (single + root)).min(1.0)
+    }
+
+    /// Returns the loss rate less one standard deviation, because a few losses can be close together by chance.
+    fn loss_at_least(&self) -> f64 {
+        Self { lost: (self.lost - self.lost.sqrt()).max(0.0), ..*self }.loss()
     }
 }
 
@@ -165,7 +171,7 @@ impl LossMonitor {
             }
             Duplication::Off { ignore_losses_until } if new.lost > 0.0 && now >= ignore_losses_until => {
                 // A single loss event can be an accident, or the end of an outage.
-                let is_lossy = state.counts.loss_events > 1.0 && state.counts.loss() >= DUPLICATION_LOSS_MIN;
+                let is_lossy = state.counts.loss_events > 1.0 && state.counts.loss_at_least() >= DUPLICATION_LOSS_MIN;
                 if is_lossy && has_room() {
                     Duplication::On { until: now + DUPLICATION_PERIOD }
                 } else {
@@ -216,6 +222,13 @@ mod tests {
             let loss = Counts { sent: 10_000.0, duplicated, lost, loss_events: lost }.loss();
             assert!((0.19..=0.2).contains(&loss), "{loss} with {duplicated} duplicates");
         }
+    }
+
+    #[test]
+    fn few_losses_do_not_prove_a_lossy_path() {
+        let is_lossy = |sent, lost| Counts { sent, lost, ..Counts::default() }.loss_at_least() >= DUPLICATION_LOSS_MIN;
+        assert!(!is_lossy(200.0, 2.0) && !is_lossy(5_000.0, 25.0));
+        assert!(is_lossy(5_000.0, 50.0) && is_lossy(15.0, 3.0));
     }
 
     #[test]
