@@ -110,7 +110,7 @@ async fn replication_factor_grows_under_load_and_persists() {
     counters.round(&client).await;
 
     let status = cli(&cluster, "status").await.to_string();
-    assert!(status.contains("the configuration sets namespaces.default.n = 2, but the cluster uses 3"), "{status}");
+    assert!(!status.contains("namespaces.default.n"), "a planned change must leave no warning: {status}");
     let (status, rejected) = try_cli(&cluster, "cluster copies default 1 --yes").await;
     assert!(status == Some(1) && rejected["refused"].to_string().contains("would be on one node"), "{rejected}");
     let (status, rejected) = try_cli(&cluster, "cluster plan copies elsewhere 2").await;
