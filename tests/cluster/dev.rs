@@ -17,6 +17,24 @@ async fn nodes_know_all_members_when_cluster_is_ready() {
 }
 
 #[tokio::test]
+async fn nodes_have_caught_up_when_cluster_is_ready() {
+    let mut cluster = Cluster::start(&[]).await;
+    let config = cluster.client_config();
+    assert!(run(&["set", "key", "value", "-w", "all", "--config", &config]).await.status.success());
+    assert!(cluster.terminate().await.success());
+    std::fs::remove_dir_all(std::path::Path::new(cluster.field(1, "dir")).join("data")).unwrap();
+
+    cluster.restart_dev(&[]).await;
+    let client = cluster.client().await;
+    for node in 0..cluster.size() {
+        let report = client.members_seen_by(&cluster.name(node)).await.unwrap();
+        assert!(report.members.iter().all(|member| member.storage != "catching-up"), "{report:?}");
+    }
+    let log = std::fs::read_to_string(std::path::Path::new(cluster.field(1, "dir")).join("node.log")).unwrap();
+    assert!(log.contains("caught up"), "{log}");
+}
+
+#[tokio::test]
 async fn text_output_shows_ready_and_next_steps() {
     let dir = tempfile::tempdir().unwrap();
     let out = dir.path().join("out");

@@ -1,19 +1,22 @@
-//! Waits for a dev cluster to become ready, by polling each node until it is serving, is connected to all other nodes
-//! and has found them through gossip.
+//! Waits for a dev cluster to become ready, by polling each node until it is serving, is connected to all other nodes,
+//! has found them through gossip, and knows that they have caught up.
 
 use std::time::Duration;
 
 use anyhow::Context as _;
 use dynamomini_client::Client;
+use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::NodeName;
 use dynamomini_transport::link::LinkSettings;
 use dynamomini_transport::{TlsFiles, TlsMaterial};
 use dynamomini_wire::gossip::MemberState;
 use dynamomini_wire::status::NodeStatus;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 /// The startup timeout. It is long because a large store takes time to recover after a crash.
 pub(super) const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
+/// The longest wait for nodes that are catching up. Catching up may need an operator, who needs a running cluster.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(30);
 
 /// Connects a client to the given nodes.
@@ -47,6 +50,14 @@ pub(super) async fn wait(files: &TlsFiles, nodes: &[(NodeName, String)]) -> anyh
             sleep(POLL_INTERVAL).await;
         }
     }
+
+    // After a crash of the machine, all nodes catch up at once, and requests lack a quorum until they have finished.
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    for (name, _) in nodes {
+        while is_member(&client, name) && Instant::now() < deadline && !knows_all_have_caught_up(&client, name).await {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
     client.close().await;
     Ok(())
 }
@@ -68,6 +79,14 @@ async fn has_found_members(client: &Client, name: &NodeName) -> bool {
     let is_alive =
         |name: &NodeName| report.members.iter().any(|seen| seen.name == *name && seen.state == MemberState::Alive);
     client.view().info().members.iter().all(|member| is_alive(&member.name))
+}
+
+/// Returns whether a node has caught up, and has learned through gossip that the other members have too.
+async fn knows_all_have_caught_up(client: &Client, name: &NodeName) -> bool {
+    let catching_up = StorageHealth::CatchingUp.as_str();
+    let Ok(status) = client.status(name).await else { return false };
+    let Ok(report) = client.members_seen_by(name).await else { return false };
+    !status.health.starts_with(catching_up) && report.members.iter().all(|member| member.storage != catching_up)
 }
 
 fn has_started(status: &NodeStatus) -> bool {
