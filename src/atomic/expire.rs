@@ -1,7 +1,7 @@
 //! Deletes the expired keys that no client reads, for as long as keyspace events report expiries.
 //!
-//! The preferred owner of a namespace finds them in its own replica, with the help of an
-//! [expiry queue](dynamomini_replica::expiry_queue). That replica may be outdated, so the sequencer decides.
+//! The preferred owner of a namespace finds them in its own replica, with the help of the
+//! [summaries](dynamomini_replica::summary). That replica may be outdated, so the sequencer decides.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,10 +12,7 @@ use dynamomini_coordinator::consensus::preferred_owner;
 use dynamomini_model::event_flags::EventFlag;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::record;
-use dynamomini_model::types::Bucket;
 use dynamomini_placement::view::ClusterView;
-use dynamomini_replica::expiry_queue::{ExpiryQueue, expiry_of};
-use dynamomini_replica::storage_error;
 use dynamomini_storage::StorageKey;
 use dynamomini_wire::atomic::Transaction;
 use dynamomini_wire::blob::Blob;
@@ -23,7 +20,6 @@ use dynamomini_wire::error::ServeError;
 use tokio::time::Instant;
 
 use crate::delivery::has_failed_store;
-use crate::limits;
 use crate::sessions::AtomicNamespaces;
 use crate::storage::Place;
 
@@ -37,14 +33,10 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 const RECHECK_MS: u64 = 2_000;
 /// The longest time for which a namespace is skipped after a bundle has failed while the store of an owner is down.
 const POSTPONEMENT_MAX: Duration = Duration::from_secs(20);
-/// The number of records that a scan reads at a time.
-const PAGE: (usize, usize) = (256, limits::SCAN_PAGE_BYTES);
 
 /// A namespace of which this node is the preferred owner.
 struct Watched {
     place: Place,
-    /// The next bucket of the scan that fills the queue, if that scan is in progress.
-    next_bucket: Option<u32>,
     /// Whether the changes that an earlier sequencer has left in the register have been stored as records.
     is_flushed: bool,
 }
@@ -75,7 +67,7 @@ pub(super) async fn run(atomic: Arc<AtomicNamespaces>) {
     loop {
         if !is_on(&coordinator.view()) {
             namespaces.clear();
-            coordinator.replica.trees().expiries(|queues| queues.watch(&[]));
+            coordinator.replica.summaries().watch(&[]);
             wait_idle(coordinator.views.wait_until(is_on)).await;
         }
         namespaces = select(coordinator, namespaces);
@@ -90,11 +82,9 @@ pub(super) async fn run(atomic: Arc<AtomicNamespaces>) {
                 track("store the changes of a register", &watched.place.namespace, &flushed);
                 watched.is_flushed = flushed.is_ok();
             }
-            let scanned = scan_some(coordinator, watched).await;
-            track("find the keys that expire", &watched.place.namespace, &scanned);
             let deleted = delete_some(&atomic, &watched.place).await;
             track("delete expired keys", &watched.place.namespace, &deleted);
-            has_more |= scanned == Ok(true) || deleted == Ok(true);
+            has_more |= deleted == Ok(true);
             if (!watched.is_flushed || deleted.is_err()) && is_store_down(&watched.place) {
                 postponed.add(&watched.place.keyspace, Instant::now());
             }
@@ -120,46 +110,12 @@ fn select(coordinator: &Coordinator, earlier: Vec<Watched>) -> Vec<Watched> {
             && let Ok(place) = Place::new(coordinator, &view, namespace)
             && is_own(&place)
         {
-            namespaces.push(Watched { place, next_bucket: None, is_flushed: false });
+            namespaces.push(Watched { place, is_flushed: false });
         }
     }
     let keyspaces: Vec<Keyspace> = namespaces.iter().map(|watched| watched.place.keyspace.clone()).collect();
-    coordinator.replica.trees().expiries(|queues| queues.watch(&keyspaces));
+    coordinator.replica.summaries().watch(&keyspaces);
     namespaces
-}
-
-fn with_queue<T>(coordinator: &Coordinator, place: &Place, access: impl FnOnce(&mut ExpiryQueue) -> T) -> Option<T> {
-    coordinator.replica.trees().expiries(|queues| queues.get(place.keyspace.as_str()).map(access))
-}
-
-/// Adds the keys of one bucket to the queue, if the queue needs a scan. Returns whether it has done so.
-async fn scan_some(coordinator: &Coordinator, watched: &mut Watched) -> Result<bool, ServeError> {
-    let Watched { place, next_bucket, .. } = watched;
-    let now_ms = coordinator.env.wall_ms();
-    if next_bucket.is_none() && with_queue(coordinator, place, |queue| queue.begin_scan(now_ms)) == Some(true) {
-        *next_bucket = Some(0);
-    }
-    let Some(bucket) = next_bucket.map(Bucket) else { return Ok(false) };
-
-    let walk = coordinator.replica.walk_bucket(bucket, &place.keyspace.key(b""), PAGE);
-    let mut walk = walk.paced(&coordinator.pace, &coordinator.meters);
-    while let Some(page) = walk.next().await.map_err(|error| storage_error(&error))? {
-        // Most data is in the pages of collections, which never expire.
-        if let Some((last, _)) = page.last()
-            && let Some(internal) = record::internal_range(last).filter(|internal| internal.contains(last))
-        {
-            walk.skip_to(internal.end);
-        }
-        coordinator.replica.trees().expiries(|queues| {
-            for (key, record) in page {
-                if let Some(lifetime) = record::lifetime(&record) {
-                    queues.note(&StorageKey { bucket, key }, lifetime);
-                }
-            }
-        });
-    }
-    *next_bucket = Some(bucket.0 + 1).filter(|next| *next < coordinator.locator.buckets().count());
-    Ok(true)
 }
 
 /// Returns the keys whose local records have expired. Large records are read one at a time.
@@ -173,8 +129,7 @@ async fn expired_keys(
     while !keys.is_empty() {
         let records = coordinator.replica.fetch_some(keys, deadline).await?;
         for (key, stored) in keys.iter().zip(&records) {
-            let expiry = stored.value.as_deref().and_then(record::lifetime).and_then(expiry_of);
-            if expiry.is_some_and(|at| at <= now_ms) {
+            if stored.value.as_deref().and_then(record::lifetime).is_some_and(|lifetime| lifetime.is_expired(now_ms)) {
                 expired.push(key.clone());
             }
         }
@@ -187,13 +142,14 @@ async fn expired_keys(
 async fn delete_some(atomic: &AtomicNamespaces, place: &Place) -> Result<bool, ServeError> {
     let coordinator = atomic.coordinator();
     let now_ms = coordinator.env.wall_ms();
-    let keys = with_queue(coordinator, place, |queue| queue.take_due(now_ms, STEP_KEYS)).unwrap_or_default();
+    let summaries = coordinator.replica.summaries();
+    let keys = summaries.take_keys_to_delete(&place.keyspace, now_ms, STEP_KEYS);
     if keys.is_empty() {
         return Ok(false);
     }
     let has_more = keys.len() == STEP_KEYS;
 
-    // Most entries belong to keys that have been renewed or deleted since. If the read fails, the sequencer checks all.
+    // A key may have been renewed or deleted since it was queued. If the read fails, the sequencer checks all.
     let expired = expired_keys(coordinator, &keys, now_ms).await;
     track("read the keys that expire", &place.namespace, &expired);
     let keys = expired.unwrap_or(keys);
@@ -202,11 +158,7 @@ async fn delete_some(atomic: &AtomicNamespaces, place: &Place) -> Result<bool, S
     let transactions: Vec<Transaction> = user_keys.map(|(_, key)| Transaction::Expire(Blob(key))).collect();
     let outcomes = atomic.submit_apart(&place.namespace, &transactions, Instant::now() + STEP_TIMEOUT).await;
     let recheck_ms = coordinator.env.wall_ms().saturating_add(RECHECK_MS);
-    with_queue(coordinator, place, |queue| {
-        for key in &keys {
-            queue.insert(key, recheck_ms);
-        }
-    });
+    summaries.requeue_keys_to_delete(&place.keyspace, keys, recheck_ms);
     outcomes.into_iter().try_for_each(|outcome| outcome.map(drop))?;
     Ok(has_more)
 }

@@ -1,6 +1,6 @@
 //! Counts the keys of a namespace.
 //!
-//! Replicas keep a [count](dynamomini_replica::counts) for each partition. If a quorum has counted the same keys,
+//! Replicas keep a [summary](dynamomini_replica::summary) of each partition. If a quorum has counted the same keys,
 //! a scan of that quorum would find exactly those keys, so the count is used. The other partitions are listed.
 
 use std::collections::BTreeMap;
@@ -11,8 +11,8 @@ use dynamomini_common::coverage::Branch;
 use dynamomini_gossip::members::peers::{PeerError, empty_response, unexpected};
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::types::{Consistency, Namespace, NodeId, PartitionId};
-use dynamomini_replica::counts::{CountedKeyspace, KeyTotals};
 use dynamomini_replica::read_gate::ReadScope;
+use dynamomini_replica::summary::KeyTotals;
 use dynamomini_replica::{check_keyspace, storage_error};
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::rpc::{CountReply, PartitionCount, PartitionCountsRequest, Reply, Request, Verb};
@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::scan::{IsComplete, Scan, Selection};
 use crate::scope::RequestScope;
-use crate::{Coordinator, keyspace, limits, policy, quorum, ring, scan, unknown_namespace};
+use crate::{Coordinator, keyspace, limits, policy, quorum, ring, scan};
 
 /// Counts the keys that are live at `wall_ms`. The count is partial if it takes more than half of the time until the
 /// deadline, or if it has found `exact_up_to` keys and would have to scan further partitions.
@@ -182,9 +182,8 @@ pub fn partition_counts<'a>(
         }
         let epoch = base.replica.wait_until_readable(ReadScope::Any, deadline).await?;
         let view = base.view();
-        let settings =
-            CountedKeyspace::new(&view, namespace, epoch).ok_or_else(|| unknown_namespace(&view, namespace))?;
-        let prefix = settings.keyspace.key(&[]);
+        let keyspace = keyspace(&view, namespace)?;
+        let prefix = keyspace.key(&[]);
         let is_current = |partition: &PartitionId| base.replica.check_range(*partition, &prefix).is_ok();
         let check_readable =
             |partition: &PartitionId| base.replica.check_still_readable(ReadScope::Range(*partition, &prefix), epoch);
@@ -192,7 +191,7 @@ pub fn partition_counts<'a>(
         partitions.iter().try_for_each(check_readable)?;
         let was_current: Vec<bool> = partitions.iter().map(is_current).collect();
         let soft_deadline = Some(scan::replica_soft_deadline(deadline));
-        let totals = base.replica.count_keys(&settings, partitions, *wall_ms, soft_deadline).await;
+        let totals = base.replica.count_keys(keyspace, partitions, *wall_ms, soft_deadline).await;
         let totals = totals.map_err(|error| storage_error(&error))?;
 
         let mut counts = Vec::with_capacity(totals.len());

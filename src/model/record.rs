@@ -368,13 +368,29 @@ pub fn with_values_of(header: &[u8], other: &[u8]) -> Option<Bytes> {
 
 /// Returns a record's lifetime and the offset at which its header ends.
 fn read_lifetime(record: &[u8]) -> Option<(Lifetime, usize)> {
+    outline(record).map(|outline| (outline.lifetime, outline.header_bytes))
+}
+
+/// The properties of a record that can be read from its header without an allocation.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy)]
+pub struct Outline {
+    pub lifetime: Lifetime,
+    pub header_bytes: usize,
+    pub versions: usize,
+}
+
+/// Reads the outline of a record, or returns `None` if the header is incomplete.
+#[doc(hidden)]
+pub fn outline(record: &[u8]) -> Option<Outline> {
     let mut rest = header_and_values(record)?;
     for _ in 0..take::<usize>(&mut rest)? {
         take::<(Actor, u64)>(&mut rest)?;
     }
 
     let mut lifetime = Lifetime::default();
-    for _ in 0..take::<usize>(&mut rest)? {
+    let versions = take::<usize>(&mut rest)?;
+    for _ in 0..versions {
         // A sequence is encoded as its length followed by its elements.
         let version = take::<VersionHeader<usize>>(&mut rest)?;
         // A request ID is two varints, and only the last byte of a varint is below 0x80.
@@ -395,7 +411,7 @@ fn read_lifetime(record: &[u8]) -> Option<(Lifetime, usize)> {
             lifetime.value_bytes = lifetime.value_bytes.saturating_add(usize::try_from(length).ok()?);
         }
     }
-    Some((lifetime, record.len() - rest.len()))
+    Some(Outline { lifetime, header_bytes: record.len() - rest.len(), versions })
 }
 
 /// Verifies the format and the checksum without decoding the record.

@@ -4,7 +4,7 @@
 
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::types::{Namespace, PartitionId};
-use dynamomini_replica::counts::{CountedKeyspace, KeyTotals};
+use dynamomini_replica::summary::KeyTotals;
 use dynamomini_storage::StoreError;
 
 /// The live keys of a namespace in the whole cluster.
@@ -23,12 +23,12 @@ pub struct KeyCount {
 pub(super) async fn estimate(base: &NodeHandles, namespace: &Namespace) -> Result<Option<KeyCount>, StoreError> {
     let view = base.view();
     let Some(ring) = view.ring_of(namespace) else { return Ok(None) };
-    let Some(settings) = CountedKeyspace::new(&view, namespace, base.replica.epoch()) else { return Ok(None) };
+    let Some(keyspace) = view.keyspace(namespace) else { return Ok(None) };
     let owned: Vec<PartitionId> = ring.owned(base.id).collect();
     let wall_ms = base.env.wall_ms();
-    let totals = base.replica.count_keys(&settings, &owned, wall_ms, None).await?;
+    let totals = base.replica.count_keys(keyspace, &owned, wall_ms, None).await?;
     let sample: Vec<KeyTotals> = totals.into_iter().flatten().collect();
-    Ok(extrapolate(&sample, settings.partitions.count(), wall_ms))
+    Ok(extrapolate(&sample, view.partitions().count(), wall_ms))
 }
 
 /// Scales the totals of some partitions up to all of them. Returns `None` if the sample is empty.
@@ -51,7 +51,7 @@ mod tests {
 
     #[test]
     fn sample_is_scaled_to_all_partitions() {
-        let sample = [KeyTotals { keys: 15, digest: 0, expiring: 5, expiry_sum: 7_500 }; 2];
+        let sample = [KeyTotals { keys: 15, expiring: 5, expiry_sum: 7_500, ..KeyTotals::default() }; 2];
         assert_eq!(extrapolate(&sample, 8, 1_000), Some(KeyCount { keys: 120, expiring: 40, average_ttl_ms: 500 }));
         assert_eq!(extrapolate(&[], 8, 1_000), None);
     }

@@ -3,12 +3,10 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::capacity::{DataSize, NamespaceSample, NodeCapacity};
 use dynamomini_model::hash::ClusterHash;
-use dynamomini_model::record;
-use dynamomini_model::types::{Namespace, NodeId, NodeName, PartitionId};
+use dynamomini_model::types::{NodeId, NodeName, PartitionId};
 use dynamomini_placement::layout::Change;
 use dynamomini_placement::plan::Shortage;
 use dynamomini_storage::StoreError;
@@ -18,9 +16,9 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::{propose, request_node};
 
-/// The number of records after which a node samples no further partitions.
-const SAMPLE_RECORDS: u64 = 20_000;
-/// The time after which a node samples no further partitions.
+/// The number of records after which a node walks no further partitions.
+const SAMPLE_RECORDS: usize = 20_000;
+/// The time after which a node walks no further partitions.
 const SAMPLE_TIME: Duration = Duration::from_millis(500);
 /// The time after which a node reports what it has measured so far.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -58,9 +56,10 @@ async fn fill(base: &NodeHandles, capacity: &mut NodeCapacity) -> Result<(), Sto
     Ok(())
 }
 
-/// Measures some of this node's partitions in each ring, and all of them if the store is small.
+/// Adds up the summaries of this node's partitions in each ring. Shortly after a start, only some partitions have one.
 async fn sample(base: &NodeHandles, samples: &mut Vec<NamespaceSample>) -> Result<(), StoreError> {
     let view = base.view();
+    let summaries = base.replica.summaries();
     let mut owned_by_ring = Vec::new();
     for copies in view.all_copies() {
         let owned: Vec<PartitionId> = view.ring(copies).map(|ring| ring.owned(base.id).collect()).unwrap_or_default();
@@ -86,46 +85,27 @@ async fn sample(base: &NodeHandles, samples: &mut Vec<NamespaceSample>) -> Resul
         let start = usize::try_from(base.id.0 % owned.len() as u64).unwrap_or(0);
         owned.rotate_left(start);
         let until = Instant::now() + SAMPLE_TIME / rings;
-        let mut records = 0;
+        let mut walked_records = 0;
         for partition in owned {
-            let sizes = measure_partition(base, partition, &namespaces).await?;
-            for (sample, size) in samples[first..].iter_mut().zip(sizes) {
-                sample.measured += 1;
-                sample.size = sample.size + size;
-                records += size.keys;
+            if !summaries.is_surveyed(partition) {
+                let has_enough = walked_records >= SAMPLE_RECORDS / rings as usize || Instant::now() >= until;
+                if has_enough && samples[first..].iter().all(|sample| sample.measured > 0) {
+                    continue;
+                }
+                walked_records += base.replica.summarize(partition, None, None, &mut |_, _| {}).await?.records;
             }
-            if records >= SAMPLE_RECORDS / u64::from(rings) || Instant::now() >= until {
-                break;
+            for sample in &mut samples[first..] {
+                sample.measured += 1;
+            }
+            for (keyspace, size) in summaries.stored_sizes(partition) {
+                if let Ok(index) = namespaces.binary_search_by(|namespace| namespace.as_str().cmp(keyspace.namespace()))
+                {
+                    samples[first + index].size = samples[first + index].size + size;
+                }
             }
         }
     }
     Ok(())
-}
-
-/// Returns the size of each namespace in a partition, from the record headers. `namespaces` must be sorted.
-async fn measure_partition(
-    base: &NodeHandles,
-    partition: PartitionId,
-    namespaces: &[&Namespace],
-) -> Result<Vec<DataSize>, StoreError> {
-    let mut sizes = vec![DataSize::default(); namespaces.len()];
-    let mut after: Option<Bytes> = None;
-    loop {
-        let mut page = base.replica.scan_headers(partition, &[], after.as_deref()).await?;
-        for (key, header) in &page.items {
-            let name = record::namespace_of(key).unwrap_or_default();
-            let Ok(index) = namespaces.binary_search_by(|namespace| namespace.as_str().cmp(name)) else { continue };
-            let metadata_bytes = (key.len() + record::without_values(header).map_or(0, <[u8]>::len)) as u64;
-            let value_bytes = record::lifetime(header).map_or(0, |lifetime| lifetime.value_bytes) as u64;
-            sizes[index] = sizes[index] + DataSize { keys: 1, metadata_bytes, value_bytes };
-        }
-
-        tokio::task::yield_now().await;
-        after = page.items.pop().map(|(key, _)| key);
-        if !page.more || after.is_none() {
-            return Ok(sizes);
-        }
-    }
 }
 
 /// Returns the measurements of the members and of a node that is about to join. Nodes that are down, too slow or too old

@@ -16,7 +16,7 @@ use dynamomini_model::record;
 use dynamomini_model::types::{EvictionPolicy, NodeId, PartitionId};
 use dynamomini_placement::ring::Ring;
 use dynamomini_replica::garbage::NEVER;
-use dynamomini_replica::{access_times, collections, limits, usage};
+use dynamomini_replica::{access_times, limits, summary};
 use dynamomini_storage::StoreError;
 use dynamomini_wire::rpc::{Reply, Request};
 use futures_util::future::join_all;
@@ -159,7 +159,7 @@ impl Sweep {
 /// Checks whether the store shrinks if a candidate becomes a tombstone with this many hints.
 fn frees_space(base: &NodeHandles, candidate: &Candidate, hints: usize) -> bool {
     let added = TOMBSTONE_GROWTH + hints * base.replica.hint_bytes(&candidate.key);
-    candidate.bytes > (usage::user_key_len(&candidate.key) + added) as u64
+    candidate.bytes > (summary::user_key_len(&candidate.key) + added) as u64
 }
 
 /// Ranks a record by what this node knows. Returns `None` if the policy may not evict it.
@@ -181,12 +181,12 @@ fn candidate(
     } else {
         lifetime.live_until
     };
-    let mut bytes = usage::usage_of(&key, Some(lifetime), wall_ms).bytes;
+    let mut bytes = summary::quota_bytes(&key, lifetime);
     let mut collection = None;
-    if collections::may_be_header(lifetime) {
-        let table = base.replica.usage();
-        collection = table.collection_of(keyspace, partition, &key);
-        bytes += collection.map_or(0, |id| table.page_bytes(keyspace, id));
+    if summary::may_be_collection(lifetime) {
+        let summaries = base.replica.summaries();
+        collection = summaries.collection_of(keyspace, partition, &key);
+        bytes += collection.map_or(0, |id| summaries.page_bytes(keyspace, id));
     }
     Some(Candidate { partition, key, header, bytes, collection, rank })
 }

@@ -313,7 +313,8 @@ impl Evictor {
         let coordinator = atomic.coordinator();
         let (usage, keyspace) = (coordinator.replica.usage(), &cache.keyspace);
         let ring = Namespace::new(keyspace.namespace()).ok().and_then(|namespace| view.ring_of(&namespace));
-        usage.expire(keyspace, coordinator.env.wall_ms());
+        let summaries = coordinator.replica.summaries();
+        summaries.advance(coordinator.env.wall_ms());
         let Some((ring, total)) = ring.zip(usage.estimate(keyspace)) else { return 0 };
         let register =
             atomic_namespace(view, keyspace).map(|namespace| view.place(&namespace, &InternalKey::Register.key(&[])).1);
@@ -335,7 +336,8 @@ impl Evictor {
             ring.preference_list(register.unwrap_or(*partition)).iter().find(is_up) == Some(&coordinator.id)
         };
         let led: Vec<PartitionId> = cache.owned.iter().copied().filter(leads).collect();
-        let led_usage = if led.len() == cache.owned.len() { usage.local(keyspace) } else { usage.sum(keyspace, &led) };
+        let led_usage =
+            if led.len() == cache.owned.len() { usage.local(keyspace) } else { summaries.usage_in(keyspace, &led) };
         let over_quota = excess(cache.quota, total, led_usage, led.len() as u64, cache.partitions.count().into());
         let remaining = NamespaceUsage::new(total.keys - over_quota.keys, total.bytes - over_quota.bytes);
         let is_lagging = is_far_above(cache.quota, remaining);

@@ -1,6 +1,6 @@
 //! The background work behind quotas and eviction (see `docs/design/quotas.md`).
 //!
-//! - `count` scans the namespaces that have a quota or an eviction policy, to establish their usage.
+//! - `count` rebuilds the summaries from which the usage of a namespace is read.
 //! - `evict` decides how many keys a cache must lose, and deletes them.
 //! - `candidates` chooses those keys.
 //! - `pressure` stops the new keys of caches on the other nodes while this node is short of memory.

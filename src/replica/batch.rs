@@ -13,7 +13,7 @@ use dynamomini_common::coverage::Branch;
 use dynamomini_common::env::millis;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::record;
-use dynamomini_model::record::{Lifetime, RecordError};
+use dynamomini_model::record::RecordError;
 use dynamomini_model::types::{Bucket, Epoch, NodeId};
 use dynamomini_model::version::{
     Actor, Ballot, Clock, Dot, NewVersion, PutOutcome, RequestId, Siblings, Stamp, Version,
@@ -25,11 +25,11 @@ use dynamomini_wire::error::ServeError;
 use tokio::time::Instant;
 
 use crate::acceptor::Acceptor;
-use crate::counts::{Presence, PresenceChange};
 use crate::dedup::SharedDedupTable;
 use crate::dedup_store::Fingerprint;
 use crate::errors::{check_keyspace, storage_error};
 use crate::floor::DotFloor;
+use crate::garbage::NEVER;
 use crate::hint_record::HintRecord;
 #[cfg(doc)]
 use crate::op::MintResult;
@@ -42,6 +42,7 @@ use crate::send_times::SendTimes;
 use crate::sorted_map::SortedMap;
 use crate::stats::siblings;
 use crate::stored::{HeaderOnlyRecords, PreviousRecord, StoredRecord};
+use crate::summary::{RecordChange, RecordInfo};
 use crate::system_changes::SystemChanges;
 use crate::{dedup_store, hint_record, limits, system};
 
@@ -102,25 +103,30 @@ pub(crate) enum OpOutcome {
     Voted(Vec<Result<Vote, ServeError>>),
 }
 
-/// A change to one record, as the hash trees and the counts need it.
+/// A change to one record, as the hash trees and the summaries need it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PlannedChange {
     pub(crate) storage_key: StorageKey,
     pub(crate) before: PreviousRecord,
     /// The digest of the new record, or `None` if the record is deleted.
     pub(crate) after: Option<u64>,
-    /// The lifetime of the new record, unless the batch removes the record.
-    pub(crate) lifetime: Option<Lifetime>,
-    presence_before: Presence,
-    presence_after: Presence,
+    info_before: Option<RecordInfo>,
+    info_after: Option<RecordInfo>,
 }
 
 impl PlannedChange {
-    /// Returns the effect on the counts of keys, if there may be one.
-    pub(super) fn presence_change(&self) -> Option<PresenceChange> {
-        let before = (self.before != PreviousRecord::Unreadable).then_some(self.presence_before);
-        let after = self.presence_after;
-        (before != Some(after)).then(|| PresenceChange { key: self.storage_key.key.clone(), before, after })
+    /// Returns the time of death of the new record, which is [`NEVER`] if the batch removes the record.
+    pub(crate) fn dead_at(&self) -> u64 {
+        self.info_after.map_or(NEVER, |info| info.lifetime.dead_at)
+    }
+
+    pub(super) fn record_change(&self) -> RecordChange {
+        RecordChange {
+            key: self.storage_key.clone(),
+            before: self.info_before,
+            after: self.info_after,
+            replaces_unreadable: self.before == PreviousRecord::Unreadable,
+        }
     }
 }
 
@@ -177,7 +183,7 @@ struct BatchEntry {
     is_accepted: bool,
     /// The stored state before the batch.
     before: PreviousRecord,
-    presence_before: Presence,
+    info_before: Option<RecordInfo>,
 }
 
 impl BatchEntry {
@@ -216,7 +222,7 @@ impl BatchEntry {
 
     /// Returns an entry that keeps only what was stored before the batch.
     fn cleared(&self) -> Self {
-        Self { before: self.before, presence_before: self.presence_before, ..Self::default() }
+        Self { before: self.before, info_before: self.info_before, ..Self::default() }
     }
 
     fn new(stored: StoredRecord) -> Self {
@@ -232,13 +238,9 @@ impl BatchEntry {
             Some(Some(digest)) if state.is_some() || format_error.is_some() => PreviousRecord::Digest(digest),
             Some(_) => PreviousRecord::Unreadable,
         };
-        let presence_before = presence(stored.bytes.as_ref(), state.as_ref());
-        Self { record: stored.bytes, state, format_error, before, presence_before, ..Self::default() }
+        let info_before = stored.bytes.as_ref().filter(|_| state.is_some()).and_then(RecordInfo::of);
+        Self { record: stored.bytes, state, format_error, before, info_before, ..Self::default() }
     }
-}
-
-fn presence(record: Option<&Bytes>, state: Option<&Siblings>) -> Presence {
-    record.zip(state).map(|(record, state)| Presence::of(record, state)).unwrap_or_default()
 }
 
 /// Plans a batch. `stored` holds the current value of each of `storage_keys`, which are sorted and distinct.
@@ -296,9 +298,8 @@ pub(crate) fn plan(
                 storage_key: storage_key.clone(),
                 before: entry.before,
                 after: after.and_then(|record| record::digest(record)),
-                lifetime: after.and_then(|record| record::lifetime(record)),
-                presence_before: entry.presence_before,
-                presence_after: presence(after, entry.state.as_ref()),
+                info_before: entry.info_before,
+                info_after: after.and_then(RecordInfo::of),
             });
         }
     }

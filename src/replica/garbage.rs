@@ -2,37 +2,28 @@
 //!
 //! - The *window* records which trees were written since the current garbage collection round began. The safety of
 //!   garbage collection depends on it.
-//! - The *summaries* tell which trees have tombstones, so that the other trees are never scanned.
-//! - The *expiry queue* lists the large values that expire soon.
+//! - The *tallies* tell which trees have tombstones, so that the other trees are never scanned.
 //!
-//! The summaries and the queue are used only for scheduling. An error in either can delay the removal of a record, but
+//! The tallies are used only for scheduling. An error in them can delay the removal of a record, but
 //! can never cause a wrong removal. All times are milliseconds since the Unix epoch. A record's *time of death* is the
 //! time at which it was deleted or expires. A *survey* is a scan of a tree's record headers that counts its dead
 //! records. This module is pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dynamomini_common::env::millis;
 use dynamomini_model::record::Lifetime;
-use dynamomini_storage::StorageKey;
 use dynamomini_wire::sync::TreeId;
 
 use crate::limits;
 
 /// The time of an event that never happens.
 pub const NEVER: u64 = u64::MAX;
-/// The memory that a queue entry occupies, excluding the bytes of its key.
-const ENTRY_BYTES: usize = 96;
 
 /// The bookkeeping of one node.
 #[derive(Debug, Default)]
 pub struct Garbage {
     window: Option<Window>,
-    summaries: BTreeMap<TreeId, Summary>,
-    /// Keys ordered by the time at which their values expire. An entry stays in the queue even if its key is
-    /// overwritten.
-    expiring: BTreeSet<(u64, StorageKey)>,
-    expiring_bytes: usize,
+    trees: BTreeMap<TreeId, TreeState>,
 }
 
 /// The writes since a round began.
@@ -70,7 +61,7 @@ impl Tally {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Summary {
+struct TreeState {
     /// `None` until the tree has been surveyed.
     tally: Option<Tally>,
     /// The earliest time of death among the records written since the latest survey began.
@@ -80,7 +71,7 @@ struct Summary {
     surveying: u64,
 }
 
-impl Summary {
+impl TreeState {
     const UNKNOWN: Self = Self { tally: None, written: NEVER, surveying: NEVER };
 
     /// Returns the earliest time of death among the records that the tally may lack.
@@ -141,45 +132,45 @@ impl Garbage {
     /// tree will be surveyed again when the record's time of death approaches.
     pub(crate) fn stored(&mut self, tree: TreeId, dead_at: u64) {
         if dead_at != NEVER {
-            let summary = self.summary(tree);
-            summary.written = summary.written.min(dead_at);
+            let state = self.tree_state(tree);
+            state.written = state.written.min(dead_at);
         }
     }
 
-    fn summary(&mut self, tree: TreeId) -> &mut Summary {
-        self.summaries.entry(tree).or_insert(Summary::UNKNOWN)
+    fn tree_state(&mut self, tree: TreeId) -> &mut TreeState {
+        self.trees.entry(tree).or_insert(TreeState::UNKNOWN)
     }
 
     /// Checks whether a tree may have a record that dies before `horizon`.
     pub fn is_due(&self, tree: TreeId, horizon: u64) -> bool {
-        let oldest = |summary: &Summary| summary.tally.map_or(NEVER, |tally| tally.oldest).min(summary.uncounted());
-        self.summaries.get(&tree).is_some_and(|summary| oldest(summary) < horizon)
+        let oldest = |state: &TreeState| state.tally.map_or(NEVER, |tally| tally.oldest).min(state.uncounted());
+        self.trees.get(&tree).is_some_and(|state| oldest(state) < horizon)
     }
 
     /// Starts a survey of the tree if the tree has never been surveyed, or if its counts will be out of date by
     /// `until_ms`. Returns whether a survey was started.
     pub fn begin_survey(&mut self, tree: TreeId, until_ms: u64) -> bool {
-        let summary = self.summary(tree);
-        let is_needed = summary.tally.is_none_or(|tally| tally.next.min(summary.uncounted()) <= until_ms);
+        let state = self.tree_state(tree);
+        let is_needed = state.tally.is_none_or(|tally| tally.next.min(state.uncounted()) <= until_ms);
         if is_needed {
-            summary.surveying = summary.uncounted();
-            summary.written = NEVER;
+            state.surveying = state.uncounted();
+            state.written = NEVER;
         }
         is_needed
     }
 
     pub fn end_survey(&mut self, tree: TreeId, tally: Tally) {
-        // The summary is missing if `reset` was called during the survey.
-        if let Some(summary) = self.summaries.get_mut(&tree) {
-            summary.tally = Some(tally);
-            summary.surveying = NEVER;
+        // The state is missing if `reset` was called during the survey.
+        if let Some(state) = self.trees.get_mut(&tree) {
+            state.tally = Some(tally);
+            state.surveying = NEVER;
         }
     }
 
     /// Updates the tree's tally after a purge, and requests a new survey of the tree. The purge removed `count`
     /// records, all of which died before `horizon`.
     pub fn purged(&mut self, tree: TreeId, horizon: u64, count: u64) {
-        if let Some(tally) = &mut self.summary(tree).tally {
+        if let Some(tally) = &mut self.tree_state(tree).tally {
             *tally = Tally { dead: tally.dead.saturating_sub(count), oldest: tally.oldest.max(horizon), next: 0 };
         }
     }
@@ -191,64 +182,25 @@ impl Garbage {
             oldest: sum.oldest.min(tally.oldest),
             next: sum.next.min(tally.next),
         };
-        self.summaries.values().filter_map(|summary| summary.tally).fold(Tally::EMPTY, add)
+        self.trees.values().filter_map(|state| state.tally).fold(Tally::EMPTY, add)
     }
 
-    /// Discards the window and the summaries. Call this when the store's contents or the assignment of records to trees
+    /// Discards the window and the tallies. Call this when the store's contents or the assignment of records to trees
     /// may have changed.
     pub fn reset(&mut self) {
         self.window = None;
-        self.summaries.clear();
+        self.trees.clear();
     }
 
-    /// Discards the summaries of all trees except these.
-    pub fn retain(&mut self, trees: &BTreeSet<TreeId>) {
-        self.summaries.retain(|tree, _| trees.contains(tree));
-    }
-
-    /// Queues a record for stripping if its values are large and expire soon. If the queue is full, the entries that
-    /// expire last are dropped, and a later survey queues them again. Returns whether this call made an empty queue
-    /// non-empty.
-    pub(crate) fn queue_expiry(&mut self, key: &StorageKey, lifetime: Lifetime, now_ms: u64) -> bool {
-        if !is_worth_stripping(lifetime) || lifetime.dead_at > now_ms.saturating_add(millis(limits::EXPIRY_HORIZON)) {
-            return false;
-        }
-
-        let was_empty = self.expiring.is_empty();
-        if self.expiring.insert((lifetime.dead_at, key.detached())) {
-            self.expiring_bytes += ENTRY_BYTES + key.key.len();
-        }
-        while self.expiring_bytes > limits::EXPIRY_QUEUE_BYTES_MAX
-            && let Some((_, latest)) = self.expiring.pop_last()
-        {
-            self.expiring_bytes -= ENTRY_BYTES + latest.key.len();
-        }
-        was_empty
-    }
-
-    /// Returns the time at which the first queued record expires.
-    pub fn next_expiry(&self) -> Option<u64> {
-        self.expiring.first().map(|(dead_at, _)| *dead_at)
-    }
-
-    /// Removes and returns up to `limit` queued keys that have expired by `now_ms`.
-    pub fn take_expired(&mut self, now_ms: u64, limit: usize) -> Vec<StorageKey> {
-        let mut keys = Vec::new();
-        while keys.len() < limit
-            && self.next_expiry().is_some_and(|dead_at| dead_at <= now_ms)
-            && let Some((_, key)) = self.expiring.pop_first()
-        {
-            self.expiring_bytes -= ENTRY_BYTES + key.key.len();
-            keys.push(key);
-        }
-        keys
+    /// Discards the tallies of all trees except these.
+    pub fn retain(&mut self, kept: &BTreeSet<TreeId>) {
+        self.trees.retain(|tree, _| kept.contains(tree));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-    use dynamomini_model::types::{Bucket, Copies, PartitionId};
+    use dynamomini_model::types::{Copies, PartitionId};
 
     use super::*;
 
@@ -258,10 +210,6 @@ mod tests {
 
     fn expiring(dead_at: u64, value_bytes: usize) -> Lifetime {
         Lifetime { live_until: dead_at, dead_at, has_delete: false, value_bytes, written_at: 0 }
-    }
-
-    fn key(number: u64) -> StorageKey {
-        StorageKey { bucket: Bucket(0), key: Bytes::from(format!("{number:04000}")) }
     }
 
     #[test]
@@ -308,20 +256,5 @@ mod tests {
         garbage.purged(tree(1), 15, 1);
         assert_eq!(garbage.total().dead, 1);
         assert!(garbage.begin_survey(tree(1), 30));
-    }
-
-    #[test]
-    fn full_queue_keeps_the_earliest_expiries() {
-        let mut garbage = Garbage::default();
-        assert!(!garbage.queue_expiry(&key(0), expiring(1, limits::STRIPPED_VALUE_MIN - 1), 0));
-        assert!(!garbage.queue_expiry(&key(0), expiring(millis(limits::EXPIRY_HORIZON) + 1, 1_000), 0));
-        for dead_at in (1..=20_000).rev() {
-            assert_eq!(garbage.queue_expiry(&key(dead_at), expiring(dead_at, 1_000), 0), dead_at == 20_000);
-        }
-
-        assert!(garbage.expiring_bytes <= limits::EXPIRY_QUEUE_BYTES_MAX);
-        assert_eq!(garbage.take_expired(2, 10), [key(1), key(2)]);
-        assert!(garbage.take_expired(NEVER, usize::MAX).len() < 10_000);
-        assert_eq!(garbage.expiring_bytes, 0);
     }
 }

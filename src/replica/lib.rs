@@ -6,22 +6,18 @@
 //! path.
 //!
 //! Start with [`op`] (the operations), then read `writes` (the loop), `batch` (the rules) and `commit` (the step that
-//! the loops share). [`merkle`] has the hash trees that anti-entropy compares, and [`stats`] the counters of
-//! replication.
+//! the loops share). [`merkle`] has the hash trees that anti-entropy compares, [`summary`] the counts and expiries of
+//! each partition, and [`stats`] the counters of replication.
 
 pub mod acceptor;
 pub mod access_times;
 pub(crate) mod batch;
-pub mod collections;
 mod commit;
-pub mod counts;
 pub(crate) mod dedup;
 mod dedup_store;
 mod divide;
 mod dropped;
 mod errors;
-mod expiries;
-pub mod expiry_queue;
 pub mod fetch;
 pub(crate) mod floor;
 mod forwarded;
@@ -50,6 +46,7 @@ mod sorted_map;
 pub mod stats;
 mod storage;
 pub mod stored;
+pub mod summary;
 pub mod system;
 mod system_changes;
 mod system_records;
@@ -90,7 +87,6 @@ use tokio::sync::mpsc;
 
 use crate::acceptor::Acceptor;
 use crate::commit::Committer;
-use crate::counts::KeyCounts;
 use crate::dedup::SharedDedupTable;
 pub use crate::errors::stopped_midway;
 use crate::floor::DotFloor;
@@ -138,7 +134,6 @@ pub struct Replica {
     last_seen_writes: Arc<LastSeenWrites>,
     usage: Arc<UsageTable>,
     reserve: Arc<Reserve>,
-    counts: Arc<KeyCounts>,
     fence_count: Arc<AtomicU64>,
     /// The free memory of the whole node.
     pub headroom: Arc<Headroom>,
@@ -170,9 +165,8 @@ impl Replica {
         let dedup = SharedDedupTable::new(engine.epoch());
         let acceptor = Arc::new(Acceptor::new(env.wall_ms(), shards));
         let hint_budget = Arc::new(HintBudget::new(settings.hints_max));
-        let usage = Arc::new(UsageTable::new(*locator.hash()));
+        let usage = Arc::new(UsageTable::new(*locator.hash(), trees.summaries().clone()));
         let reserve = Arc::new(Reserve::default());
-        let counts = Arc::new(KeyCounts::new(*locator.hash(), shards.count()));
         let (writes, inboxes) = WriteQueues::new(shards);
         let (reads, read_inbox) = mpsc::channel(limits::REPLICA_QUEUE_MAX);
         let headroom: Arc<Headroom> = Arc::default();
@@ -200,7 +194,6 @@ impl Replica {
                 hint_budget: hint_budget.clone(),
                 usage: usage.clone(),
                 reserve: reserve.clone(),
-                counts: counts.clone(),
                 clock: clock.clone(),
                 send_times: SendTimes::default(),
                 floor: DotFloor::default(),
@@ -232,7 +225,6 @@ impl Replica {
             last_seen_writes: Arc::default(),
             usage,
             reserve,
-            counts,
             fence_count: Arc::default(),
             headroom,
         }

@@ -24,11 +24,12 @@ pub const RESENT_BYTES_MAX: usize = 16 * 1024;
 pub const PROMISES_MAX: usize = 64 * 1024;
 /// Maximum number of proposals in one message.
 pub const PROPOSALS_PER_MESSAGE_MAX: usize = 64;
-/// How long before its expiry a value enters the queue of expiring values. When a queued value expires, its record is
-/// rewritten without the value, which is called stripping.
+/// How long before its expiry a key is listed in the summary of its partition.
 pub const EXPIRY_HORIZON: Duration = Duration::from_secs(300);
-/// Maximum memory of the queue of expiring values.
-pub const EXPIRY_QUEUE_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// Maximum memory of the expiries that the summaries list.
+pub const EXPIRY_LISTS_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// Maximum memory of the queue of expired records that wait to be stripped, that is, rewritten without their values.
+pub const STRIP_QUEUE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Minimum total size of an expired record's values for the record to be stripped (rewritten without them). Below this
 /// size, the rewrite costs more than it saves.
 pub const STRIPPED_VALUE_MIN: usize = 64;

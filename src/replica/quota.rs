@@ -15,7 +15,7 @@ use dynamomini_wire::error::ServeError;
 use tokio::time::timeout;
 
 use crate::usage::{QuotaState, UsageTable};
-use crate::{Replica, limits, storage_error, usage};
+use crate::{Replica, limits, storage_error, summary};
 
 /// The longest wait for the local store to count its queued changes.
 const USAGE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -42,7 +42,7 @@ impl QuotaCheck {
     ) -> Option<Self> {
         let QuotaState { keyspace, quota, enforced, has_short_owner } = table.quota_state(key, wall_ms)?;
         let yields_memory = has_short_owner || quota.is_cache() && memory().pressure >= MemoryPressure::High;
-        let key_len = usage::user_key_len(key);
+        let key_len = summary::user_key_len(key);
         let check = Self { table: table.clone(), keyspace, key_len, quota, usage: enforced, yields_memory };
         (check.limits_growth() || check.cache_bytes().is_some()).then_some(check)
     }
@@ -67,7 +67,7 @@ impl QuotaCheck {
 
     /// Returns the size of the stored pages of a collection.
     pub fn page_bytes(&self, id: u64) -> u64 {
-        self.table.page_bytes(&self.keyspace, id)
+        self.table.summaries.page_bytes(&self.keyspace, id)
     }
 
     /// Returns the size of the stored pages to which a value refers, which is 0 unless the value is a header.
@@ -193,15 +193,18 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use dynamomini_model::hash::ClusterHash;
-    use dynamomini_model::types::{ClusterName, EvictionPolicy, Namespace};
+    use dynamomini_model::types::{ClusterName, Epoch, EvictionPolicy, Namespace, Partitions};
 
     use super::*;
+    use crate::summary::Summaries;
 
     fn check(max_keys: Option<u64>, max_bytes: Option<u64>) -> QuotaCheck {
         let quota = Quota::new(max_keys, max_bytes, EvictionPolicy::NoEviction);
         let usage = NamespaceUsage::new(10, 100);
         let keyspace = Keyspace::configured(&Namespace::default());
-        let table = Arc::new(UsageTable::new(ClusterHash::new(&ClusterName::new("demo").unwrap())));
+        let hash = ClusterHash::new(&ClusterName::new("demo").unwrap());
+        let summaries = Summaries::empty(hash, Epoch(1), Partitions::new(16).unwrap(), Arc::default());
+        let table = Arc::new(UsageTable::new(hash, Arc::new(summaries)));
         QuotaCheck { table, keyspace, key_len: 3, quota, usage: Some(usage), yields_memory: false }
     }
 

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::op::Op;
-use crate::usage::UsageChange;
+use crate::summary::RecordChange;
 use crate::{Replica, storage_error};
 
 /// The time for which the reserve stays open. It covers one batch, and the storing of its records.
@@ -29,12 +29,12 @@ pub(super) struct Reserve(Mutex<BTreeMap<Keyspace, Instant>>);
 
 impl Reserve {
     /// Checks whether an operation that makes these changes may use the reserve.
-    pub(super) fn admits(&self, op: &Op, changes: &[UsageChange]) -> bool {
+    pub(super) fn admits(&self, op: &Op, changes: &[RecordChange]) -> bool {
         match op {
             // These operations update one system record, without which the node cannot take part in a removal.
             Op::Prepare(..) | Op::RaiseCeiling(..) => true,
             Op::Mint(..) | Op::Apply(..) | Op::Accept(..) => {
-                !changes.is_empty() && changes.iter().all(|change| is_removal(change) || self.is_open(&change.key))
+                !changes.is_empty() && changes.iter().all(|change| is_removal(change) || self.is_open(&change.key.key))
             }
             _ => false,
         }
@@ -49,10 +49,12 @@ impl Reserve {
 
 /// Checks whether a change shrinks a user's value, or makes it expire sooner. Consensus may have to store the result of
 /// such a change once more, with the same timestamp.
-fn is_removal(UsageChange { key, before, after, .. }: &UsageChange) -> bool {
-    let Some((before, after)) = before.zip(*after).filter(|_| record::internal_kind(key).is_none()) else {
+fn is_removal(change: &RecordChange) -> bool {
+    if record::internal_kind(&change.key.key).is_some() {
         return false;
-    };
+    }
+    let Some(before) = change.before.map(|info| info.lifetime) else { return false };
+    let Some(after) = change.after.map(|info| info.lifetime) else { return false };
     (after.value_bytes, after.live_until) < (before.value_bytes, before.live_until) || after == before
 }
 

@@ -19,7 +19,7 @@ use crate::acceptor::Acceptor;
 use crate::batch::{BatchPlan, OpOutcome, PlanContext, PlannedChange, PlannedMint, plan};
 use crate::dedup::SharedDedupTable;
 use crate::floor::DotFloor;
-use crate::garbage::{Garbage, NEVER};
+use crate::garbage::Garbage;
 use crate::op::{Apply, Merged, Mint, MintReply, Minted, Op, OverwriteCutoff, Purge};
 use crate::send_times::SendTimes;
 use crate::shards::Shards;
@@ -164,7 +164,7 @@ impl TestReplica {
         for changed in
             plan.changed.iter().filter(|changed| changed.after.map(PreviousRecord::Digest) != Some(changed.before))
         {
-            self.garbage.announce(TREE, changed.lifetime.map_or(NEVER, |lifetime| lifetime.dead_at));
+            self.garbage.announce(TREE, changed.dead_at());
         }
         let update = std::mem::take(&mut plan.system).plan(SystemState {
             has_mutations: !plan.mutations.is_empty(),

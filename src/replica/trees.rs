@@ -17,24 +17,22 @@ use bytes::Bytes;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::internal_key::InternalKey;
 use dynamomini_model::keyspace::Keyspace;
-use dynamomini_model::record::{Lifetime, RecordError};
+use dynamomini_model::record::RecordError;
 use dynamomini_model::types::{Copies, Epoch, PartitionId};
 use dynamomini_model::{keyspace, record};
 use dynamomini_placement::catalog::Catalog;
 use dynamomini_placement::view::{Atomicity, ClusterView};
-use dynamomini_storage::{StorageKey, StoreError};
+use dynamomini_storage::StoreError;
 use dynamomini_wire::sync::TreeId;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::batch::PlannedChange;
 use crate::errors::{UNKNOWN_OUTCOME_TIMEOUT, is_uncertain};
-use crate::expiry_queue::ExpiryQueues;
 use crate::garbage::{Garbage, NEVER};
 use crate::merkle::{Forest, PendingBatch, ScannedRecord, Shape, TreeChange};
-use crate::op::BatchVec;
 use crate::stored::PreviousRecord;
+use crate::summary::Summaries;
 
 /// The minimum time between two rebuilds of a partition's trees after corruption is found. It gives the previous
 /// rebuild, and the repair that follows it, time to finish.
@@ -45,8 +43,8 @@ const REBUILD_INTERVAL_MIN: Duration = Duration::from_secs(60);
 pub struct Trees {
     hash: ClusterHash,
     state: Mutex<TreesState>,
-    /// Signals that the expiry queue is no longer empty.
-    expiry_queued: Notify,
+    /// The summaries of the partitions, which must adopt each view together with the trees.
+    summaries: Arc<Summaries>,
 }
 
 /// The number of records that this node has written in an atomic namespace. The same number at two times means that no
@@ -85,7 +83,6 @@ struct TreesState {
     /// The time at which each partition's trees were last discarded because of corruption.
     invalidated_at: BTreeMap<PartitionId, Instant>,
     garbage: Garbage,
-    expiries: ExpiryQueues,
     /// The last time that a batch ended with an unknown outcome.
     unknown_outcome: Option<Instant>,
     loss_count: u64,
@@ -103,16 +100,20 @@ impl Trees {
             suspected: BTreeSet::new(),
             invalidated_at: BTreeMap::new(),
             garbage: Garbage::default(),
-            expiries: ExpiryQueues::default(),
             unknown_outcome: None,
             loss_count: 0,
         };
-        Self { hash: *view.hash(), state: Mutex::new(state), expiry_queued: Notify::new() }
+        Self { hash: *view.hash(), state: Mutex::new(state), summaries: Arc::new(Summaries::new(view, epoch)) }
+    }
+
+    pub(crate) fn summaries(&self) -> &Arc<Summaries> {
+        &self.summaries
     }
 
     /// Adopts a new cluster view. Must be called before the view is used. If a replica count changed, a namespace was
     /// dropped or partitions were split, all trees are rebuilt.
     pub fn apply_view(&self, view: &ClusterView) {
+        self.summaries.apply_view(view);
         let mut state = self.lock();
         let next = copies(view);
         // A keyspace that was just created has no records, because the write loop has rejected them until now.
@@ -183,38 +184,34 @@ impl Trees {
     }
 
     /// Announces a batch to the trees before it is stored.
-    pub(crate) fn begin(&self, epoch: Epoch, changed: BatchVec<PlannedChange>, wall_ms: u64) -> TreeUpdate<'_> {
+    pub(crate) fn begin(&self, epoch: Epoch, changed: &[PlannedChange]) -> TreeUpdate<'_> {
         let mut state = self.state.lock();
         let mut changes = Vec::with_capacity(changed.len());
-        let mut expiring = Vec::new();
+        let mut dying = Vec::new();
         for changed in changed {
-            let Some(change) = state.change(&self.hash, &changed) else { continue };
+            let Some(change) = state.change(&self.hash, changed) else { continue };
             state.loss_count += u64::from(!change.readable);
             if change.old != change.new || !change.readable {
                 let tree = TreeId { partition: state.forest.partitions().of(change.position), copies: change.copies };
                 if change.new.is_some() {
                     state.count_write(&change.key);
                 }
-                state.garbage.announce(tree, changed.lifetime.map_or(NEVER, |lifetime| lifetime.dead_at));
-                let lifetime = changed.lifetime.filter(|lifetime| lifetime.dead_at != NEVER);
-                expiring.extend(lifetime.map(|lifetime| (tree, changed.storage_key, lifetime)));
+                state.garbage.announce(tree, changed.dead_at());
+                if changed.dead_at() != NEVER {
+                    dying.push((tree, changed.dead_at()));
+                }
             }
             changes.push(change);
         }
 
         let batch = state.forest.begin(epoch, changes);
         drop(state);
-        TreeUpdate { trees: self, batch: Some(batch), expiring, wall_ms }
+        TreeUpdate { trees: self, batch: Some(batch), dying }
     }
 
     /// Gives access to the bookkeeping for garbage collection.
     pub fn garbage<T>(&self, access: impl FnOnce(&mut Garbage) -> T) -> T {
         access(&mut self.state.lock().garbage)
-    }
-
-    /// Gives access to the queues from which expired keys are deleted.
-    pub fn expiries<T>(&self, access: impl FnOnce(&mut ExpiryQueues) -> T) -> T {
-        access(&mut self.state.lock().expiries)
     }
 
     /// Starts tracking writes for a round of garbage collection. Returns `false` if a recent batch had an unknown
@@ -226,22 +223,6 @@ impl Trees {
             state.garbage.open_window(token);
         }
         can_open
-    }
-
-    /// Adds each record to the expiry queue if its values are large and expire soon. Garbage collection frees (strips)
-    /// the values of a queued record once they have expired.
-    pub fn queue_expiries<'a>(&self, records: impl Iterator<Item = (&'a StorageKey, Lifetime)>, now_ms: u64) {
-        let mut state = self.state.lock();
-        for (key, lifetime) in records {
-            if state.garbage.queue_expiry(key, lifetime, now_ms) {
-                self.expiry_queued.notify_one();
-            }
-        }
-    }
-
-    /// Waits until a record enters the empty expiry queue.
-    pub async fn expiry_queued(&self) {
-        self.expiry_queued.notified().await;
     }
 
     /// Marks a partition for a rebuild after an unreadable record was found, because the partition's tree may include a
@@ -395,9 +376,8 @@ fn copies_of_keyspace(copies: &[(Keyspace, Copies)], name: &str) -> Option<Copie
 pub(crate) struct TreeUpdate<'a> {
     trees: &'a Trees,
     batch: Option<PendingBatch>,
-    /// The records of the batch that are deleted, have expired or will expire.
-    expiring: Vec<(TreeId, StorageKey, Lifetime)>,
-    wall_ms: u64,
+    /// The trees and the times of death of the batch's records that are deleted, have expired or will expire.
+    dying: Vec<(TreeId, u64)>,
 }
 
 impl TreeUpdate<'_> {
@@ -411,13 +391,8 @@ impl TreeUpdate<'_> {
             Err(_) => return state.forest.rejected(&batch),
         }
 
-        for (tree, key, lifetime) in &self.expiring {
-            state.garbage.stored(*tree, lifetime.dead_at);
-            state.expiries.note(key, *lifetime);
-        }
-        drop(state);
-        if !self.expiring.is_empty() {
-            self.trees.queue_expiries(self.expiring.iter().map(|(_, key, lifetime)| (key, *lifetime)), self.wall_ms);
+        for (tree, dead_at) in &self.dying {
+            state.garbage.stored(*tree, *dead_at);
         }
     }
 }

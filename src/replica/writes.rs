@@ -1,7 +1,6 @@
 //! A write loop: takes the queued operations of one shard, reads the affected records, plans the changes in memory
 //! ([`batch`]) and commits them as one atomic batch.
 
-use std::collections::BTreeMap;
 use std::mem::take;
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,10 +10,9 @@ use dynamomini_common::coverage::Branch;
 use dynamomini_common::env::Env;
 use dynamomini_common::{coverage, limits};
 use dynamomini_model::record;
-use dynamomini_model::record::Lifetime;
-use dynamomini_model::types::{Bucket, Epoch, NodeId};
+use dynamomini_model::types::{Epoch, NodeId};
 use dynamomini_model::version::Clock;
-use dynamomini_storage::{Health, Mutation, StorageKey, StoreError};
+use dynamomini_storage::{Health, StorageKey, StoreError};
 use dynamomini_wire::error::ServeError;
 use parking_lot::Mutex;
 use tokio::sync::{RwLockReadGuard, mpsc};
@@ -24,7 +22,6 @@ use tracing::Instrument;
 use crate::acceptor::BatchResult;
 use crate::batch::{BatchPlan, OpOutcome, PlanContext, PlannedChange, PlannedMint};
 use crate::commit::{BATCH_BYTES, Commit, Committer};
-use crate::counts::KeyCounts;
 use crate::errors::{storage_error, write_error};
 use crate::floor::DotFloor;
 use crate::hints::HintBudget;
@@ -36,9 +33,9 @@ use crate::reserve::Reserve;
 use crate::send_times::SendTimes;
 use crate::stats::{Stage, StorageCall};
 use crate::stored::{HeaderOnlyRecords, StoredRecord};
-use crate::usage::{UsageChange, UsageTable};
+use crate::usage::UsageTable;
 use crate::write_queues::QueuedWrite;
-use crate::{batch, collections, commit, divide, hint_record, op, read_steps, stored};
+use crate::{batch, commit, divide, hint_record, op, read_steps, stored};
 
 /// A batch is closed once it touches this many keys, which leaves space for the keys of the batch's last operation.
 const KEYS_MAX: usize = commit::MUTATIONS_MAX - op::KEYS_MAX;
@@ -62,7 +59,6 @@ pub(super) struct Writer {
     pub(super) hint_budget: Arc<HintBudget>,
     pub(super) usage: Arc<UsageTable>,
     pub(super) reserve: Arc<Reserve>,
-    pub(super) counts: Arc<KeyCounts>,
     /// The node's hybrid clock. Each batch is planned with a copy, so that the loops do not wait for each other.
     pub(super) clock: Arc<Mutex<Clock>>,
     // Each loop has its own send times and counter floor, because both relate only the writes to one key.
@@ -288,7 +284,6 @@ impl Writer {
         let wall_ms = batch.wall_ms;
         let quota_check =
             |key: &StorageKey| is_tracked.then(|| QuotaCheck::new(&self.usage, || memory, || wall_ms, &key.key))?;
-        let lifetimes = (is_tracked || is_separate).then(|| lifetimes(&storage_keys, &stored));
         let mut context = PlanContext {
             hash,
             node: *node,
@@ -317,9 +312,9 @@ impl Writer {
             engine.revalidate(epoch).await?;
         }
 
-        let mut usage_changes = lifetimes.map(|lifetimes| usage_changes(&lifetimes, &plan.changed, &plan.mutations));
-        let uses_reserve = match (ops, &usage_changes) {
-            ([op], Some(changes)) if is_separate => self.reserve.admits(op, changes),
+        let changes = || plan.changed.iter().map(PlannedChange::record_change);
+        let uses_reserve = match ops {
+            [op] if is_separate => self.reserve.admits(op, &changes().collect::<Vec<_>>()),
             _ => false,
         };
         let commit = Commit {
@@ -331,15 +326,13 @@ impl Writer {
             headers: take(&mut plan.headers),
             system: take(&mut plan.system),
         };
-        usage_changes.iter_mut().for_each(|changes| self.usage.begin(changes));
-        let changes_counts =
-            self.counts.begin(self.shard, plan.changed.iter().filter_map(PlannedChange::presence_change));
-        let tree_update =
-            (!commit.mutations.is_empty()).then(|| trees.begin(epoch, take(&mut plan.changed), batch.wall_ms));
+        trees.summaries().begin(self.shard, changes());
+        let tree_update = (!commit.mutations.is_empty()).then(|| trees.begin(epoch, &plan.changed));
         let written = committer.commit(commit).await;
-        usage_changes.iter().for_each(|changes| self.usage.end(changes, written.is_ok(), wall_ms));
-        if changes_counts {
-            self.counts.end(self.shard, epoch, &written);
+        trees.summaries().end(self.shard, epoch, &written, wall_ms);
+        if is_tracked {
+            self.usage
+                .report_changes(plan.changed.iter().filter_map(|change| record::keyspace_of(&change.storage_key.key)));
         }
         if let Some(tree_update) = tree_update {
             tree_update.end(&written);
@@ -355,33 +348,6 @@ impl Writer {
         }
         Ok(plan)
     }
-}
-
-/// Returns the lifetimes of a batch's records before the batch.
-fn lifetimes(keys: &[StorageKey], stored: &[StoredRecord]) -> BTreeMap<StorageKey, Lifetime> {
-    let lifetime =
-        |(key, stored): (&StorageKey, &StoredRecord)| Some((key.clone(), record::lifetime(stored.bytes.as_ref()?)?));
-    keys.iter().zip(stored).filter(|(key, _)| key.bucket != Bucket::SYSTEM).filter_map(lifetime).collect()
-}
-
-fn usage_changes(
-    lifetimes: &BTreeMap<StorageKey, Lifetime>,
-    changed: &[PlannedChange],
-    mutations: &[Mutation],
-) -> Vec<UsageChange> {
-    let change = |(PlannedChange { storage_key, lifetime, .. }, mutation): (&PlannedChange, &Mutation)| {
-        debug_assert_eq!(storage_key, mutation.storage_key(), "the changes are in the order of their mutations");
-        let collection = match mutation {
-            Mutation::Put { value, .. } if lifetime.is_some_and(collections::may_be_header) => {
-                collections::referenced_id(value)
-            }
-            _ => None,
-        };
-        let before = lifetimes.get(storage_key).copied();
-        UsageChange { key: storage_key.key.clone(), before, after: *lifetime, collection }
-    };
-    let records = mutations.iter().filter(|mutation| mutation.storage_key().bucket != Bucket::SYSTEM);
-    changed.iter().zip(records).map(change).collect()
 }
 
 /// Reads the records of a batch, and starts a new epoch if the batch is about to overwrite a corrupt record. Also

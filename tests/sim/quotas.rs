@@ -351,6 +351,50 @@ fn expired_keys_neither_reject_writes_nor_evict() {
     }
 }
 
+/// The keys expire over ten minutes, which is longer than a summary lists them, and the lists hold only a few keys each.
+#[test]
+fn count_usage_and_events_agree_with_a_scan() {
+    const KEYS: usize = 600;
+    simulate(1, 0.0, |simulation| async move {
+        Knob::ListingSize.shrink(1_000);
+        let mut cluster = crate::fixtures::atomic::start(simulation, 3).await;
+        let quota = settings(Some(1_000), None, "noeviction");
+        cluster.client(1).await.alter_namespace(Namespace::default(), quota).await.unwrap();
+        let mut subscriber = cluster.listeners.connection(1);
+        assert_eq!(subscriber.call("CONFIG SET notify-keyspace-events Ex").await, Reply::ok());
+        assert!(!subscriber.call("SUBSCRIBE __keyevent@0__:expired").await.is_error());
+
+        // Ten keys expire every ten seconds, and the checks fall between those times.
+        let mut redis = cluster.listeners.connection(1);
+        let began = tokio::time::Instant::now();
+        let commands: Vec<String> = (0..KEYS).map(|key| format!("SET {key} v EX {}", 10 + key / 10 * 10)).collect();
+        assert_eq!(redis.pipeline(&commands).await, vec![Reply::ok(); KEYS]);
+
+        let mut events = 0;
+        for minute in 1..=10 {
+            if minute == 4 || minute == 7 {
+                let restarted = if minute == 4 { 2 } else { 3 };
+                cluster.crash(restarted);
+                cluster.restart_node(restarted).await;
+            }
+            let check_at = began + Duration::from_secs(60 * minute + 5);
+            while tokio::time::timeout_at(check_at, subscriber.receive()).await.is_ok() {
+                events += 1;
+            }
+
+            let live = KEYS - 60 * usize::try_from(minute).unwrap();
+            assert_eq!(events, KEYS - live, "the events after minute {minute}");
+            for number in 1..=3 {
+                let usage = cluster.metric_sum(number, "dynamomini_namespace_keys").await;
+                assert_eq!(usage.to_string(), live.to_string(), "the usage at n{number} after minute {minute}");
+            }
+            assert_eq!(redis.call("DBSIZE").await, Reply::Integer(live.try_into().unwrap()));
+            let Reply::Array(listed) = redis.call("KEYS *").await else { panic!("KEYS failed") };
+            assert_eq!(listed.len(), live);
+        }
+    });
+}
+
 #[test]
 fn flushed_keys_displace_no_live_keys() {
     simulate(1, 0.0, |simulation| async move {

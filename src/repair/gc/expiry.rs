@@ -26,15 +26,11 @@ const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the stripping loop.
 pub(crate) async fn run(repairer: Arc<Repairer>) {
-    let trees = repairer.replica.trees();
+    let summaries = repairer.replica.summaries();
     let mut clock = None;
     loop {
-        let Some(next_expiry) = trees.garbage(|garbage| garbage.next_expiry()) else {
-            wait_idle(trees.expiry_queued()).await;
-            continue;
-        };
-
-        if next_expiry <= repairer.env.wall_ms()
+        wait_idle(summaries.wait_for_expiries()).await;
+        if summaries.has_values_to_strip(repairer.env.wall_ms())
             && let Some(now_ms) = agreed_time(&repairer, &mut clock).await
         {
             strip(&repairer, now_ms).await;
@@ -47,7 +43,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
 /// throttled. Only one batch is in flight at a time, so a request waits for at most one batch.
 async fn strip(repairer: &Repairer, now_ms: u64) {
     loop {
-        let keys = repairer.replica.trees().garbage(|garbage| garbage.take_expired(now_ms, STRIPPED_KEYS_MAX));
+        let keys = repairer.replica.summaries().take_values_to_strip(now_ms, STRIPPED_KEYS_MAX);
         if keys.is_empty() {
             return;
         }

@@ -1,30 +1,27 @@
-//! The *survey*: a periodic scan of the record headers in the trees that contain deleted or expiring records. A survey
-//! counts the tombstones, marks the trees that are due for collection, and queues the values that expire soon.
+//! The *survey*: a periodic walk through the partitions that contain deleted or expiring records. A survey rebuilds the
+//! [summaries](dynamomini_replica::summary), counts the tombstones, and marks the trees that are due for collection.
 //!
-//! A tree without deletes or expiries is scanned only once after the node starts.
+//! A partition without deletes or expiries is walked only once after the node starts.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use dynamomini_common::env::{millis, pause, track};
-use dynamomini_replica::garbage::{NEVER, Tally};
+use dynamomini_model::types::{Copies, PartitionId};
+use dynamomini_replica::garbage::Tally;
+use dynamomini_replica::summary::{Pacer, RecordInfo};
+use dynamomini_replica::trees::copies_of;
 use dynamomini_storage::StoreError;
 use dynamomini_wire::sync::TreeId;
 use tokio::time::Instant;
 
+use crate::gc::owned_trees;
 use crate::gc::status::update_memory_trend;
-use crate::gc::{HeaderScan, owned_trees};
 use crate::{Repairer, limits};
 
 /// The delay before the first survey, so that it does not compete with the scan that builds the hash trees.
 const START_DELAY: Duration = Duration::from_secs(10);
-/// The amount of work after which a survey sleeps.
-const WORK_SLICE: Duration = Duration::from_millis(2);
-/// The length of a sleep, as a multiple of the work before it.
-const SLEEP_FACTOR: u32 = 9;
-/// The longest sleep. If the process is suspended while it reads a page, the suspension counts as work. Without this
-/// limit, the next sleep could then be arbitrarily long.
-const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 /// Runs the survey loop.
 pub(crate) async fn run(repairer: Arc<Repairer>) {
@@ -41,10 +38,14 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
 
         let owned = owned_trees(&repairer.view(), repairer.id);
         trees.garbage(|garbage| garbage.retain(&owned));
-        let mut worked = Duration::ZERO;
+        let mut partitions: BTreeMap<PartitionId, Vec<Copies>> = BTreeMap::new();
         for tree in owned {
-            let surveyed = survey(&repairer, tree, &mut worked).await;
-            track("count tombstones", tree.partition, &surveyed);
+            partitions.entry(tree.partition).or_default().push(tree.copies);
+        }
+        let mut pacer = Pacer::default();
+        for (partition, owned) in partitions {
+            let surveyed = survey(&repairer, partition, &owned, &mut pacer).await;
+            track("count tombstones", partition, &surveyed);
             if surveyed.is_err() {
                 break;
             }
@@ -56,32 +57,38 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     }
 }
 
-/// Surveys one tree, unless its existing tombstone counts stay valid until the next pass. `worked` is the time spent
-/// working since the last sleep.
-async fn survey(repairer: &Repairer, tree: TreeId, worked: &mut Duration) -> Result<(), StoreError> {
+/// Surveys the trees of a partition that have these replica counts, unless its summaries and its counts of tombstones stay
+/// valid until the next pass.
+async fn survey(
+    repairer: &Repairer,
+    partition: PartitionId,
+    owned: &[Copies],
+    pacer: &mut Pacer,
+) -> Result<(), StoreError> {
     let trees = repairer.replica.trees();
     let now_ms = repairer.env.wall_ms();
-    if !trees.garbage(|garbage| garbage.begin_survey(tree, now_ms.saturating_add(millis(limits::EXPIRY_HORIZON)))) {
+    let until_ms = now_ms.saturating_add(millis(limits::EXPIRY_HORIZON));
+    let mut tallies = BTreeMap::new();
+    for copies in owned {
+        if trees.garbage(|garbage| garbage.begin_survey(TreeId { partition, copies: *copies }, until_ms)) {
+            tallies.insert(*copies, Tally::EMPTY);
+        }
+    }
+    if tallies.is_empty() && repairer.replica.summaries().is_surveyed(partition) {
         return Ok(());
     }
 
-    let mut tally = Tally::EMPTY;
-    let mut scan = HeaderScan::new(repairer, tree);
-    loop {
-        let began = Instant::now();
-        let Some(records) = scan.next(NEVER).await? else { break };
-        records.iter().for_each(|record| tally.add(record.lifetime, now_ms));
-        trees.queue_expiries(records.iter().map(|record| (&record.key, record.lifetime)), now_ms);
-
-        *worked += began.elapsed();
-        if *worked >= WORK_SLICE {
-            pause((std::mem::take(worked) * SLEEP_FACTOR).min(SLEEP_MAX)).await;
-        } else {
-            tokio::task::yield_now().await;
+    let keyspaces = trees.copies();
+    let mut count = |key: &[u8], info: &RecordInfo| {
+        if let Some(tally) = copies_of(&keyspaces, key).and_then(|copies| tallies.get_mut(&copies)) {
+            tally.add(info.lifetime, now_ms);
         }
-    }
+    };
+    repairer.replica.summarize(partition, None, Some(pacer), &mut count).await?;
 
-    trees.garbage(|garbage| garbage.end_survey(tree, tally));
+    for (copies, tally) in tallies {
+        trees.garbage(|garbage| garbage.end_survey(TreeId { partition, copies }, tally));
+    }
     Ok(())
 }
 

@@ -157,7 +157,7 @@ fn finish(repairer: &Repairer, partition: PartitionId, progress: ScanProgress, u
         ScanProgress::Verified => meters.trees_checked.increment(),
         _ => {
             meters.trees_corrected.increment();
-            repairer.replica.counts().clear();
+            repairer.replica.summaries().invalidate(partition);
             repairer.replica.trees().count_loss();
             tracing::warn!(%partition, unreadable, "a hash tree did not match the store and was rebuilt");
         }

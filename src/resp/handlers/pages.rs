@@ -11,8 +11,11 @@ use tokio::time::Instant;
 
 use crate::scope::CommandScope;
 
-/// The minimum page size. Requesting a smaller page would not be any cheaper.
+/// The minimum size of the pages that finish a bucket. Requesting a smaller page would not be any cheaper.
 const PAGE_MIN: usize = 100;
+/// The number of keys that a page requests beyond those that are wanted, in order to reach the end of their bucket. The
+/// next call reads these keys again, together with all dead keys between them.
+const READ_AHEAD: usize = 4;
 
 /// The number of keys below which a sample is too small to be cut short by a slow scan.
 pub(super) const SAMPLE_MIN: usize = 1_000;
@@ -103,7 +106,11 @@ impl<'a> Pages<'a> {
 
         // Beyond `min_keys`, the pages start small and grow, so that the rest of a large bucket needs few requests.
         loop {
-            let limit = min_keys.abs_diff(keys.len()).clamp(PAGE_MIN, limits::SCAN_PAGE_MAX);
+            let limit = match keys.len().checked_sub(min_keys) {
+                None => (min_keys - keys.len()).saturating_add(READ_AHEAD),
+                Some(excess) => excess.max(PAGE_MIN),
+            };
+            let limit = limit.min(limits::SCAN_PAGE_MAX);
             let Some(page) = self.next(limit).await? else { break };
             let is_short = page.len() < limit;
             for key in page {

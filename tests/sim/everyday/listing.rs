@@ -101,6 +101,34 @@ fn listings_neither_read_nor_send_values() {
     }
 }
 
+/// Each `SCAN` reads some keys beyond those that it returns, and passes over the dead keys between them.
+#[test]
+fn small_scans_visit_each_partition_about_twice() {
+    simulate(2, 0.0, |simulation| async move {
+        let cluster = start(simulation, Kind::Ordinary).await;
+        let mut redis = cluster.listeners.connection(1);
+        run_all(&mut redis, (0..200).map(|key| format!("SET {key} v"))).await;
+
+        let sent = || (1..=3).map(|node| cluster.network.sent_by(address(node).ip())).sum::<u64>();
+        let before = sent();
+        assert!(!redis.call("SCAN 0 COUNT 1000").await.is_error());
+        let one_pass = sent() - before;
+
+        let before = sent();
+        let mut cursor = "0".to_owned();
+        loop {
+            let Reply::Array(reply) = redis.call(&format!("SCAN {cursor}")).await else { panic!("SCAN failed") };
+            cursor = reply[0].to_string().replace('"', "");
+            if cursor == "0" {
+                break;
+            }
+        }
+        let in_steps = sent() - before;
+        println!("one pass sent {one_pass} bytes, and the steps {in_steps}");
+        assert!(in_steps < 3 * one_pass, "one pass sent {one_pass} bytes, and the steps {in_steps}");
+    });
+}
+
 /// Returns the reply to `DBSIZE`, with the number of partitions that replicas have scanned for it, and the number of steps
 /// in which the coordinator has listed partitions.
 async fn dbsize(redis: &mut Connection) -> (Reply, u64, u64) {

@@ -6,13 +6,12 @@
 
 use std::collections::BTreeMap;
 
-use dynamomini_model::collection::Header;
 use dynamomini_model::internal_key::InternalKey;
-use dynamomini_model::record::Lifetime;
 use dynamomini_model::types::PartitionId;
 use dynamomini_model::{internal_key, record};
 
 use crate::access_times;
+use crate::summary::record::{RecordChange, RecordInfo, quota_bytes};
 
 /// The pages and headers that one partition stores.
 #[derive(Debug, Default)]
@@ -27,9 +26,9 @@ pub(super) struct Parts {
 
 /// The reference from a header to its collection.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Reference {
-    pub(super) id: u64,
-    pub(super) live_until: u64,
+struct Reference {
+    id: u64,
+    live_until: u64,
 }
 
 /// The collections of all counted partitions.
@@ -54,30 +53,48 @@ struct Collection {
 }
 
 /// Returns the ID of the collection to which a namespaced key belongs, if it is the key of a page or a root.
-pub(super) fn page_owner(key: &[u8]) -> Option<u64> {
+fn page_owner(key: &[u8]) -> Option<u64> {
     let key = key.get(record::keyspace_of(key)?.len() + 1..)?;
     InternalKey::of(key).filter(|kind| kind.is_user_data())?;
     internal_key::first_number(key)
 }
 
-/// Returns the ID of the collection whose header is the value of a complete record.
-pub(super) fn referenced_id(record: &[u8]) -> Option<u64> {
-    let value = record.get(record::without_values(record)?.len()..)?;
-    Header::decode(value).map(|header| header.id)
+/// Returns the size of a page, or 0 if it is absent or deleted.
+fn page_bytes(key: &[u8], page: Option<&RecordInfo>, wall_ms: u64) -> u64 {
+    page.filter(|page| page.lifetime.is_live(wall_ms)).map_or(0, |page| quota_bytes(key, page.lifetime))
 }
 
-/// Checks whether a record's value has the size of a collection's header.
-pub fn may_be_header(lifetime: Lifetime) -> bool {
-    lifetime.value_bytes == Header::ENCODED_LEN
+/// Returns the reference that a record holds, if it is a live header.
+fn reference(record: Option<&RecordInfo>, wall_ms: u64) -> Option<Reference> {
+    let record = record.filter(|record| record.lifetime.is_live(wall_ms))?;
+    Some(Reference { id: record.collection?, live_until: record.lifetime.live_until })
 }
 
 impl Parts {
-    pub(super) fn add_page(&mut self, id: u64, bytes: u64) {
-        *self.pages.entry(id).or_default() += bytes;
+    /// Replaces the record under a namespaced key.
+    pub(super) fn apply(&mut self, key: &[u8], before: Option<&RecordInfo>, after: Option<&RecordInfo>, wall_ms: u64) {
+        if let Some(id) = page_owner(key) {
+            self.resize_page(id, page_bytes(key, before, wall_ms), page_bytes(key, after, wall_ms));
+        } else {
+            self.set_header(key, reference(after, wall_ms));
+        }
     }
 
-    /// Adds the header under a namespaced key, and returns the header that it replaces.
-    pub(super) fn add_header(&mut self, key: &[u8], header: Reference) -> Option<Reference> {
+    fn size_of(&self, id: u64) -> u64 {
+        self.pages.get(&id).copied().unwrap_or(0)
+    }
+
+    fn resize_page(&mut self, id: u64, old_bytes: u64, new_bytes: u64) {
+        // An inexact summary may have missed the page.
+        match (self.size_of(id) + new_bytes).saturating_sub(old_bytes) {
+            0 => self.pages.remove(&id),
+            bytes => self.pages.insert(id, bytes),
+        };
+    }
+
+    /// Sets the header under a namespaced key, and returns the header that it replaces.
+    fn set_header(&mut self, key: &[u8], header: Option<Reference>) -> Option<Reference> {
+        let Some(header) = header else { return self.headers.remove(&access_times::hash(key)) };
         self.next_expiry = self.next_expiry.min(header.live_until);
         self.headers.insert(access_times::hash(key), header)
     }
@@ -130,7 +147,7 @@ impl Collections {
         Some(self.partitions.get(&partition)?.headers.get(&access_times::hash(key))?.id)
     }
 
-    /// Replaces the parts of a partition with the result of a scan.
+    /// Replaces the parts of a partition with the result of a walk.
     pub(super) fn replace(&mut self, partition: PartitionId, parts: Parts) {
         if let Some(old) = self.partitions.remove(&partition) {
             self.totals.remove(&old);
@@ -148,42 +165,44 @@ impl Collections {
         }
     }
 
-    /// Records that a page of a collection has changed its size.
-    pub(super) fn resize_page(&mut self, partition: PartitionId, id: u64, old_bytes: u64, new_bytes: u64) {
-        let pages = &mut self.partitions.entry(partition).or_default().pages;
-        let before = pages.remove(&id).unwrap_or(0);
-        // A scan that raced with an earlier write may have missed the page.
-        let after = (before + new_bytes).saturating_sub(old_bytes);
-        if after > 0 {
-            pages.insert(id, after);
+    /// Applies a stored change.
+    pub(super) fn apply(&mut self, partition: PartitionId, change: &RecordChange, wall_ms: u64) {
+        let key = &change.key.key;
+        if let Some(id) = page_owner(key) {
+            let old_bytes = page_bytes(key, change.before.as_ref(), wall_ms);
+            self.resize_page(partition, id, old_bytes, page_bytes(key, change.after.as_ref(), wall_ms));
+        } else {
+            self.set_header(partition, key, reference(change.after.as_ref(), wall_ms));
         }
+    }
+
+    fn resize_page(&mut self, partition: PartitionId, id: u64, old_bytes: u64, new_bytes: u64) {
+        let parts = self.partitions.entry(partition).or_default();
+        let before = parts.size_of(id);
+        parts.resize_page(id, old_bytes, new_bytes);
+        let after = parts.size_of(id);
         self.totals.update(id, |collection| collection.page_bytes = collection.page_bytes - before + after);
     }
 
-    /// Records the header that a namespaced key now holds, if any.
-    pub(super) fn set_header(&mut self, partition: PartitionId, key: &[u8], header: Option<Reference>) {
-        let old = match header {
-            Some(header) => {
-                self.totals.update(header.id, |collection| collection.headers += 1);
-                self.partitions.entry(partition).or_default().add_header(key, header)
-            }
-            None => {
-                self.partitions.get_mut(&partition).and_then(|parts| parts.headers.remove(&access_times::hash(key)))
-            }
-        };
-        if let Some(old) = old {
+    fn set_header(&mut self, partition: PartitionId, key: &[u8], header: Option<Reference>) {
+        if let Some(header) = header {
+            self.totals.update(header.id, |collection| collection.headers += 1);
+            self.partitions.entry(partition).or_default();
+        }
+        if let Some(old) = self.partitions.get_mut(&partition).and_then(|parts| parts.set_header(key, header)) {
             self.totals.update(old.id, |collection| collection.headers -= 1);
         }
     }
 
-    /// Forgets the headers that have expired.
-    pub(super) fn expire(&mut self, wall_ms: u64) {
-        for parts in self.partitions.values_mut().filter(|parts| parts.next_expiry <= wall_ms) {
-            for (_, header) in parts.headers.extract_if(.., |_, header| header.live_until <= wall_ms) {
-                self.totals.update(header.id, |collection| collection.headers -= 1);
-            }
-            parts.next_expiry = parts.headers.values().map(|header| header.live_until).min().unwrap_or(u64::MAX);
+    /// Forgets the headers in a partition that have expired.
+    pub(super) fn expire(&mut self, partition: PartitionId, wall_ms: u64) {
+        let Some(parts) = self.partitions.get_mut(&partition).filter(|parts| parts.next_expiry <= wall_ms) else {
+            return;
+        };
+        for (_, header) in parts.headers.extract_if(.., |_, header| header.live_until <= wall_ms) {
+            self.totals.update(header.id, |collection| collection.headers -= 1);
         }
+        parts.next_expiry = parts.headers.values().map(|header| header.live_until).min().unwrap_or(u64::MAX);
     }
 }
 
@@ -208,11 +227,11 @@ mod tests {
         assert_eq!(collections.live_bytes(), 120);
 
         let mut scanned = Parts::default();
-        scanned.add_page(7, 50);
+        scanned.resize_page(7, 0, 50);
         collections.replace(first, scanned);
-        collections.expire(999);
+        collections.expire(second, 999);
         assert_eq!(collections.live_bytes(), 70);
-        collections.expire(1_000);
+        collections.expire(second, 1_000);
         assert_eq!(collections.live_bytes(), 0);
 
         collections.resize_page(first, 7, 60, 0);
