@@ -11,8 +11,6 @@ use tokio::time::Instant;
 
 use crate::scope::CommandScope;
 
-/// The minimum size of the pages that finish a bucket. Requesting a smaller page would not be any cheaper.
-const PAGE_MIN: usize = 100;
 /// The number of keys that a page requests beyond those that are wanted, in order to reach the end of their bucket. The
 /// next call reads these keys again, together with all dead keys between them.
 const READ_AHEAD: usize = 4;
@@ -108,7 +106,7 @@ impl<'a> Pages<'a> {
         loop {
             let limit = match keys.len().checked_sub(min_keys) {
                 None => (min_keys - keys.len()).saturating_add(READ_AHEAD),
-                Some(excess) => excess.max(PAGE_MIN),
+                Some(excess) => excess.max(1).saturating_mul(READ_AHEAD),
             };
             let limit = limit.min(limits::SCAN_PAGE_MAX);
             let Some(page) = self.next(limit).await? else { break };
