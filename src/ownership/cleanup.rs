@@ -123,7 +123,10 @@ async fn round(rebalancer: &Arc<Rebalancer>, view: &ClusterView) -> bool {
         && rebalancer.view().version() == version
     {
         rebalancer.ownership.state().cleaned_up = version;
-        if cleanup.progress().is_some_and(|progress| progress.since == version) {
+        if let Some(progress) = cleanup.progress().filter(|progress| progress.since == version) {
+            if let Err(error) = rebalancer.replica.compact_after_dropping(progress.records).await {
+                tracing::debug!(%error, "failed to start a compaction; later writes will reuse the space");
+            }
             tasks::cleanup_ended(rebalancer).await;
         }
     }

@@ -14,6 +14,9 @@ use crate::trees::Trees;
 use crate::walk::Walk;
 use crate::{Replica, system};
 
+/// A compaction copies all remaining records. It is skipped if there are this many of them for each dropped record.
+const KEPT_PER_DROPPED_RECORD_MAX: u64 = 16;
+
 impl Replica {
     /// Returns the storage epoch, which changes whenever the store may have lost data.
     pub fn epoch(&self) -> Epoch {
@@ -103,6 +106,15 @@ impl Replica {
     /// Waits until all completed writes are on disk.
     pub async fn flush(&self) -> Result<(), StoreError> {
         self.engine.flush().await
+    }
+
+    /// Compacts the store if the records that were just dropped made up a large enough share of it.
+    pub async fn compact_after_dropping(&self, records: u64) -> Result<(), StoreError> {
+        let remaining = self.engine.size().await?.keys;
+        if records <= remaining / KEPT_PER_DROPPED_RECORD_MAX {
+            return Ok(());
+        }
+        self.engine.start_compaction().await
     }
 
     /// Closes the store. All writes must have finished.

@@ -759,6 +759,23 @@ impl Engine {
         })
     }
 
+    /// Starts to return the disk space of all deleted and overwritten records in the background. The embedded engine
+    /// rewrites its whole log for that, so call this only after the store has shrunk for good. Other engines do nothing.
+    ///
+    /// # Errors
+    /// Fails if the store is closed.
+    #[doc(hidden)]
+    pub fn start_compaction(&self) -> BoxFuture<'_, Result<(), StoreError>> {
+        Box::pin(async move {
+            match self {
+                Self::Memory(_) => Ok(()),
+                Self::Embedded(engine) => engine.start_compaction().await,
+                #[cfg(feature = "redis")]
+                Self::Redis(_) => Ok(()),
+            }
+        })
+    }
+
     /// Makes every acknowledged write durable. Redis syncs on its own schedule, so that engine only verifies that the
     /// server still has the writes.
     ///

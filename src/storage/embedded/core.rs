@@ -471,6 +471,15 @@ impl EngineCore {
         })
     }
 
+    /// Starts a [compaction](Log::start_compaction), which maintenance and later writes carry out.
+    pub(super) fn start_compaction(&self) -> Result<(), StoreError> {
+        let mut log = self.writer();
+        self.check_open()?;
+        log.start_compaction(&self.shared.read());
+        self.is_reclaiming.store(true, Ordering::Release);
+        Ok(())
+    }
+
     /// Takes one step to reclaim space. Returns false if there was nothing to do.
     pub(super) fn reclaim(&self) -> Result<bool, StoreError> {
         let mut log = self.writer();

@@ -82,6 +82,8 @@ pub(crate) struct Log {
     pub(super) in_order_through: u32,
     /// Whether a burst of cleaning is in progress. See [`Self::needs_cleaning`].
     pub(super) is_cleaning: bool,
+    /// The last file of a [compaction](Self::start_compaction). It stays set until the next burst of cleaning.
+    pub(super) compaction_end: Option<u32>,
     /// The known ranges of missing frames.
     pub(super) gaps: Vec<Gap>,
     pub(super) spares: Vec<SpareFile>,

@@ -298,6 +298,10 @@ impl Embedded {
         }
     }
 
+    pub(super) async fn start_compaction(&self) -> Result<(), StoreError> {
+        self.run(EngineCore::start_compaction).await
+    }
+
     pub(super) async fn flush(&self) -> Result<(), StoreError> {
         self.wait_while_hung().await;
         self.run(EngineCore::flush).await

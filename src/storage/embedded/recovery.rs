@@ -187,6 +187,7 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
         cleaned: BTreeSet::new(),
         in_order_through: 0,
         is_cleaning: false,
+        compaction_end: None,
         gaps,
         spares,
         name_counter,

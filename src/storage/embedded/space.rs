@@ -71,16 +71,33 @@ impl Log {
             return Some(if index.files.len() > 1 { ReclaimStep::Clean } else { ReclaimStep::Rotate });
         }
         // Below the high watermark, the rest of a burst can wait until the current file is full.
-        if should_clean && self.bytes_until_cleaning(index).is_none() {
+        if should_clean && (self.bytes_until_cleaning(index).is_none() || self.is_compacting(index)) {
             return Some(ReclaimStep::LeaveOpening);
         }
         (!disk_is_full && self.current_is_oversized(index)).then_some(ReclaimStep::Rotate)
     }
 
-    /// Checks whether the files hold enough garbage to be cleaned.
+    /// Starts a *compaction*, which cleans every sealed file once, oldest first. The watermarks tolerate garbage of half the
+    /// live data, because overwrites would soon bring that garbage back. They do not suit a store that has shrunk for good.
+    pub(super) fn start_compaction(&mut self, index: &Index) {
+        self.compaction_end = index.files.keys().nth_back(1).copied();
+        // Survivors in an earlier opening would be cleaned a second time.
+        self.opening = None;
+    }
+
+    fn is_compacting(&self, index: &Index) -> bool {
+        self.compaction_end.is_some_and(|end| self.uncleaned(index).next().is_some_and(|(oldest, _)| oldest <= end))
+    }
+
+    /// Checks whether the files hold enough garbage to be cleaned, or a compaction is in progress.
     ///
     /// As in LFS, cleaning runs in bursts between two watermarks.
     pub(super) fn needs_cleaning(&mut self, index: &Index) -> bool {
+        if self.is_compacting(index) {
+            self.is_cleaning = false;
+            return true;
+        }
+
         let burst_bytes = limits::STORE_BURST_FILES * self.file_length(index);
         // File heads and deletion entries may keep a log of tiny files above the low watermark.
         let has_garbage = || {
@@ -91,12 +108,16 @@ impl Log {
             None => true,
             Some(bytes) => self.is_cleaning && bytes < burst_bytes && has_garbage(),
         };
+        if self.is_cleaning {
+            self.compaction_end = None;
+        }
         self.is_cleaning
     }
 
     /// Checks whether a burst of cleaning may be due before the next file, which starts with a batch of `bytes`, is full.
     pub(super) fn is_near_cleaning(&self, index: &Index, bytes: u64) -> bool {
         self.is_cleaning
+            || self.is_compacting(index)
             || self.bytes_until_cleaning(index).is_none_or(|left| left < bytes + 2 * self.file_length(index))
     }
 
@@ -134,7 +155,7 @@ impl Log {
 
         // Only the oldest file can drop its deletion entries. They must not take up more than half of the garbage.
         let deletion_bytes: u64 = candidates().map(|(_, log_file)| log_file.deletion_bytes()).sum();
-        if deletion_bytes > index.live_bytes() / 4 + self.file_length(index) {
+        if deletion_bytes > index.live_bytes() / 4 + self.file_length(index) || self.is_compacting(index) {
             return Some(oldest);
         }
 
@@ -249,10 +270,11 @@ impl Log {
     pub(super) fn take_surplus(&mut self, index: &Index) -> Vec<String> {
         let target = self.spare_target(index);
         // Extra files keep a steady workload from alternately removing and creating files: one, plus those that a burst of
-        // cleaning has freed and that the log will fill before the next burst.
+        // cleaning has freed and that the log will fill before the next burst. The files that a compaction frees are not kept.
         let length = self.file_length(index);
         let burst_files = (self.bytes_until_cleaning(index).unwrap_or(0) / length).min(limits::STORE_BURST_FILES);
-        let max_bytes = target + (1 + burst_files) * length;
+        let extra_files = if self.compaction_end.is_some() { 0 } else { 1 + burst_files };
+        let max_bytes = target + extra_files * length;
         let is_well_sized = self.size_filter(index);
         let mut total = self.spare_bytes();
         let mut well_sized: u64 = self.spares.iter().filter(&is_well_sized).map(|spare| spare.capacity).sum();

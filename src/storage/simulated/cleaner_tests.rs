@@ -341,3 +341,77 @@ async fn missing_file_next_to_a_bridge_is_detected() {
         assert!(open(&disk, SYNCED).has_lost_records(), "{name}");
     }
 }
+
+/// Writes keys with values of 1,000 bytes to bucket 1, and deletes every fourth key, as the cleanup after a join does.
+/// Returns the size of the files before the deletes.
+async fn write_keys_and_delete_a_quarter(disk: &Disk, engine: &Engine, count: u32) -> usize {
+    let keys: Vec<u32> = (0..count).collect();
+    for keys in keys.chunks(8) {
+        let batch = keys.iter().map(|key| put(1, key.to_be_bytes(), vec![1; 1_000])).collect();
+        engine.write(engine.epoch(), batch).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    let bytes = disk.lock().files.total_bytes();
+    for keys in keys.chunks(100) {
+        let batch = keys.iter().step_by(4).map(|key| delete(1, key.to_be_bytes())).collect();
+        engine.write(engine.epoch(), batch).await.unwrap();
+    }
+    bytes
+}
+
+/// The garbage stays below the high watermark, so only the compaction frees it.
+#[tokio::test(start_paused = true)]
+async fn compaction_returns_disk_space_in_one_pass() {
+    const KEYS: u32 = 6_000;
+    for has_writes in [false, true] {
+        let disk = Disk::new([7; 32]);
+        let engine = open(&disk, SYNCED);
+        let before = write_keys_and_delete_a_quarter(&disk, &engine, KEYS).await;
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        assert!(disk.lock().files.total_bytes() >= before);
+
+        let written_before = disk.bytes_written();
+        engine.start_compaction().await.unwrap();
+        for _ in 0..300 {
+            if has_writes {
+                engine.write(engine.epoch(), vec![put(2, "hot", "value")]).await.unwrap();
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        let after = disk.lock().files.total_bytes();
+        let written = disk.bytes_written() - written_before;
+        assert!(after < before / 100 * 85, "the files went from {before} to {after} bytes");
+        assert!(written < u64::from(KEYS) * 1_000, "the compaction wrote {written} bytes");
+
+        let written_before = disk.bytes_written();
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        assert_eq!(disk.bytes_written(), written_before, "an idle store keeps writing");
+
+        let expected = contents(&engine).await;
+        disk.power_cut();
+        let engine = open(&disk, SYNCED);
+        assert!(contents(&engine).await == expected && !engine.has_lost_records());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn compaction_is_safe_at_every_step() {
+    let base = Disk::new([8; 32]);
+    let engine = open(&base, SYNCED);
+    write_keys_and_delete_a_quarter(&base, &engine, 200).await;
+    let expected = contents(&engine).await;
+    engine.close().await.unwrap();
+
+    for calls in 0..150u8 {
+        let disk = Disk::new([calls; 32]);
+        disk.restore(base.snapshot());
+        let engine = open(&disk, SYNCED);
+        engine.start_compaction().await.unwrap();
+        disk.lock().calls_until_kill = Some(calls.into());
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        disk.lock().calls_until_kill = None;
+        disk.power_cut();
+        let engine = open(&disk, SYNCED);
+        assert!(contents(&engine).await == expected && !engine.has_lost_records(), "{calls} calls");
+    }
+}

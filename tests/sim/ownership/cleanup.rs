@@ -6,7 +6,7 @@ use std::time::Duration;
 use dynamomini::client::{GetOptions, PutOptions};
 use dynamomini::model::hash::ClusterHash;
 use dynamomini::placement::layout::Change;
-use dynamomini::storage::StorageKey;
+use dynamomini::storage::{Durability, StorageKey};
 use dynamomini::types::{Bucket, Consistency, Namespace};
 use dynamomini::wire::blob::Blob;
 use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
@@ -15,8 +15,9 @@ use dynamomini::wire::tasks::TaskKind;
 use tokio::time::sleep;
 
 use crate::anti_entropy::corrupt;
-use crate::cluster::node;
+use crate::cluster::{Cluster, Setup, node};
 use crate::layouts::{converged, wait_until_stable};
+use crate::network::Conditions;
 use crate::ownership::{commit_change, start_cluster};
 use crate::replicas::records;
 use crate::world::{Simulation, simulate};
@@ -122,4 +123,33 @@ fn superseded_cleanup_is_not_listed() {
         sleep(Duration::from_secs(30)).await;
         assert!(!is_cleaning_up().await);
     });
+}
+
+#[test]
+fn join_returns_disk_space_of_former_owners() {
+    simulate(1, 0.0, |simulation| async move {
+        let setup = Setup { nodes: 3, durability: Some(Durability::EveryBatch), ..Setup::default() };
+        let mut cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        let client = cluster.client(1).await;
+        for key in 0..600 {
+            client.set(format!("key {key}"), vec![1; 4_000]).await.unwrap();
+        }
+        sleep(Duration::from_secs(10)).await;
+        let before = disk_bytes(&cluster).await;
+
+        cluster.start_joining(4).await;
+        sleep(Duration::from_secs(180)).await;
+        converged(&cluster).await;
+        let after = disk_bytes(&cluster).await;
+        assert!(after < before / 10 * 9, "the files went from {before} to {after} bytes");
+    });
+}
+
+/// Returns the size of the files of the first three nodes.
+async fn disk_bytes(cluster: &Cluster) -> u64 {
+    let mut bytes = 0;
+    for engine in cluster.engines().values().take(3) {
+        bytes += engine.size().await.unwrap().footprint;
+    }
+    bytes
 }
