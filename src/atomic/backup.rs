@@ -13,6 +13,7 @@ use dynamomini_coordinator::records::to_fetched;
 use dynamomini_coordinator::scan::{Scan, Selection};
 use dynamomini_coordinator::scope::RequestScope;
 use dynamomini_coordinator::{get, keyspace, policy, quorum, ring};
+use dynamomini_model::internal_key;
 use dynamomini_model::internal_key::InternalKey;
 use dynamomini_model::types::Namespace;
 use dynamomini_model::version::Siblings;
@@ -32,7 +33,7 @@ use crate::{flushed, limits};
 
 /// The number of before-images that are read concurrently.
 const CONCURRENCY: usize = 4;
-/// The time between two attempts to start a snapshot while the records of a `FLUSHDB` are being deleted.
+/// The time between two attempts to start a snapshot that must wait until the records of a `FLUSHDB` are deleted.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl AtomicNamespaces {
@@ -175,7 +176,16 @@ impl AtomicNamespaces {
             }
         }
         // If the snapshot still exists now, it has existed while the records were read.
-        self.submit(namespace, Transaction::KeepSnapshot(Some(snapshot)), scope.deadline).await?;
+        let kept = self.submit(namespace, Transaction::KeepSnapshot(Some(snapshot)), scope.deadline).await?;
+        if let Output::Number(flush) = kept
+            && flush < snapshot
+        {
+            for ((key, record), state) in records.iter().zip(&mut states) {
+                if record.change_number() < flush && !internal_key::is_internal(key) {
+                    *state = Siblings::new();
+                }
+            }
+        }
         Ok(states)
     }
 }

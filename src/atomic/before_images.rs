@@ -72,6 +72,7 @@ async fn copy(
             None => storage.read_record(&key).await.map(|(entry, _)| (key, entry)),
         }
     };
+    let header = draft.lock().batch.header.clone();
     let mut unread = &keys[..];
     while !unread.is_empty() {
         let mut images = Vec::new();
@@ -84,6 +85,9 @@ async fn copy(
             let (key, old) = found?;
             unread = &unread[1..];
             for snapshot in snapshots.iter().filter(|snapshot| old.value.is_some() && old.version <= snapshot.number) {
+                if header.flush_before(snapshot.number).is_some() && header.has_flushed(&key, old.version) {
+                    continue;
+                }
                 // All sequencers write the same record. The exception is a key from before the namespace became
                 // atomic, whose value depends on the majority that was read. Its images need distinct versions.
                 let version = if old.version == 0 { draft.lock().next_number() } else { snapshot.number };

@@ -608,6 +608,14 @@ impl DraftState {
         Some(live.map(|(key, _)| key.clone()).collect())
     }
 
+    /// Like [`Self::keys_since_flush`] for all keys, unless they take more than about `bytes_max`.
+    pub(super) fn few_keys_since_flush(&self, bytes_max: usize) -> Option<Vec<Bytes>> {
+        if self.since_flush.as_ref()?.bytes() > bytes_max {
+            return None;
+        }
+        self.keys_since_flush(b"").filter(|keys| keys.iter().map(Bytes::len).sum::<usize>() <= bytes_max)
+    }
+
     /// Returns the number of live keys, which is the owners' count with the changes of this batch on top. This may count
     /// as a miss. Returns `None` if the keys must be listed instead.
     fn count_keys(&mut self, may_give_up: bool) -> Option<usize> {
@@ -664,6 +672,10 @@ impl DraftState {
             }
         }
 
+        // A snapshot that follows the previous lease needs that lease's number to omit its keys.
+        if let Some(previous) = previous {
+            self.batch.header.snapshots.retain(|snapshot| snapshot.number < previous);
+        }
         let number = self.next_number();
         self.set_flush_number(Some(number));
         let previous = previous.map(|version| Entry { version, ..Entry::default() });

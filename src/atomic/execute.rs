@@ -34,6 +34,8 @@ pub(super) struct Environment {
     pub(super) interpreter: Option<Arc<dyn Interpreter>>,
     pub(super) now_ms: u64,
     pub(super) default_expiry: Option<u64>,
+    /// Whether a snapshot may start while the keys of a `FLUSHDB` have records. Release 0.4.0 would back those keys up.
+    pub(super) may_snapshot_after_flush: bool,
 }
 
 /// The state of a native client's write. Each write has two bits in a record of the kind `ClientWrites`.
@@ -116,7 +118,14 @@ impl Environment {
                 .map(|_| Output::Entry(self.draft.lock().entry(&before_images::image_key(key, *number)))),
             Transaction::AcquireLease => leases::acquire(&mut self.draft.lock()),
             Transaction::Load(lease, step) => leases::step(&mut self.draft.lock(), *lease, step).map(|()| Output::Done),
-            Transaction::StartClearing(lease) => leases::start_clearing(&mut self.draft.lock(), *lease),
+            Transaction::StartClearing(lease) => {
+                let draft = &mut *self.draft.lock();
+                if draft.batch.header.flush_number() == Some(*lease) {
+                    Ok(flushed::list_live_keys(draft))
+                } else {
+                    leases::start_clearing(draft, *lease)
+                }
+            }
             Transaction::Clear { lease, keys, is_last } => {
                 let draft = &mut *self.draft.lock();
                 if draft.register.header.flush_number() == Some(*lease) {
@@ -308,7 +317,7 @@ impl Environment {
     fn start_snapshot(&self) -> Outcome {
         let draft = &mut *self.draft.lock();
         leases::check_unlocked(&draft.batch.header)?;
-        if draft.batch.header.flush_number().is_some() {
+        if draft.batch.header.flush_number().is_some() && !self.may_snapshot_after_flush {
             return Err(flushed::in_progress());
         }
         if draft.batch.header.snapshots.len() >= limits::ATOMIC_SNAPSHOTS_MAX {
@@ -324,10 +333,11 @@ impl Environment {
     }
 
     fn keep_snapshot(&self, number: u64) -> Outcome {
-        let snapshots = &mut self.draft.lock().batch.header.snapshots;
+        let header = &mut self.draft.lock().batch.header;
+        let snapshots = &mut header.snapshots;
         let Some(snapshot) = snapshots.iter_mut().find(|one| one.number == number && self.now_ms < one.until_ms) else {
             let text = "the snapshot has ended, because this command has paused for too long, or because clients have \
-                        overwritten more data than the nodes could keep; repeat the command";
+                        overwritten or flushed more data than the nodes could keep; repeat the command";
             return Err(ServeError::Condition(text.to_owned()));
         };
         // An extension is a write, so it is made only when a tenth of the lease has passed.
@@ -335,7 +345,7 @@ impl Environment {
         if snapshot.until_ms + lease / 10 < self.now_ms + lease {
             snapshot.until_ms = self.now_ms + lease;
         }
-        Ok(Output::Number(number))
+        Ok(Output::Number(header.flush_before(number).unwrap_or(number)))
     }
 }
 

@@ -3,33 +3,52 @@
 //! Such a command only adds a lease to the register. While the lease exists, every key with a lower change number is
 //! absent, so the namespace is empty at once.
 
+use std::collections::BTreeSet;
+
+use dynamomini_model::types::Bucket;
 use dynamomini_model::version::Actor;
 use dynamomini_wire::atomic::{Outcome, Output};
+use dynamomini_wire::blob;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::error::ServeError;
-use dynamomini_wire::rpc::{KeyRead, ScanReply};
+use dynamomini_wire::rpc::{KeyRead, ScanCursor, ScanReply};
 
 use crate::draft::DraftState;
 
+/// The size of the live keys up to which the sequencer lists them for a scan. More keys would leave few buckets empty.
+const LISTED_BYTES_MAX: usize = 64 * 1024;
+
 /// The keys that a `FLUSHDB` has deleted, but whose records may still exist.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 pub struct Flushed {
     /// The number of the lease, if there is one.
     pub(super) number: Option<u64>,
+    /// The buckets of all live keys, if they are known.
+    pub(super) live_buckets: Option<BTreeSet<Bucket>>,
 }
 
 impl Flushed {
-    pub fn is_empty(self) -> bool {
+    pub(super) fn new(number: Option<u64>) -> Self {
+        Self { number, live_buckets: None }
+    }
+
+    pub fn is_empty(&self) -> bool {
         self.number.is_none()
     }
 
-    pub(super) fn includes(self, found: &KeyRead) -> bool {
+    pub(super) fn includes(&self, found: &KeyRead) -> bool {
         self.number.is_some_and(|number| found.context.context.count(Actor::ATOMIC) < number)
     }
 
-    /// Removes these keys from a page of a scan.
-    pub fn remove_from(self, page: &mut ScanReply) {
+    /// Removes these keys from a page of a scan, and moves its cursor past the buckets that have no other keys.
+    pub fn remove_from(&self, page: &mut ScanReply) {
         page.items.retain(|(_, found)| !self.includes(found));
+        if let Some(live_buckets) = &self.live_buckets
+            && let Some(ScanCursor { bucket, .. }) = page.next
+            && !live_buckets.contains(&bucket)
+        {
+            page.next = live_buckets.range(bucket..).next().map(|&bucket| ScanCursor { bucket, after: None });
+        }
     }
 }
 
@@ -38,9 +57,29 @@ pub(super) fn in_progress() -> ServeError {
     ServeError::Unavailable("the records of a FLUSHDB are still being deleted; try again later".to_owned())
 }
 
+/// Returns the error for a step that must wait for the end of a snapshot.
+pub(super) fn postponed() -> ServeError {
+    ServeError::Unavailable("the records of a FLUSHDB are kept until a backup has ended".to_owned())
+}
+
+/// Returns the encoded list of the live keys, or [`Output::Done`] if they are unknown or too many.
+pub(super) fn list_live_keys(draft: &DraftState) -> Output {
+    let Some(keys) = draft.few_keys_since_flush(LISTED_BYTES_MAX) else { return Output::Done };
+    Output::Reply(blob::encode(&keys.into_iter().map(Blob).collect::<Vec<_>>()))
+}
+
 /// Runs one step under the lease with this number, which must have been chosen.
 pub(super) fn clear(draft: &mut DraftState, number: u64, keys: &[Blob], is_last: bool) -> Outcome {
     debug_assert_eq!(draft.register.header.flush_number(), Some(number));
+    // A later snapshot needs the lease to omit the deleted keys, and its backup would look for a before-image of each
+    // new tombstone. On full owners, only this step ends a snapshot that has expired.
+    let now_ms = draft.batch.now_ms;
+    let snapshots = &mut draft.batch.header.snapshots;
+    if snapshots.iter().any(|snapshot| number < snapshot.number && now_ms < snapshot.until_ms) {
+        return Err(postponed());
+    }
+    snapshots.retain(|snapshot| snapshot.number < number);
+
     for key in keys {
         draft.delete_flushed(&key.0);
     }

@@ -6,11 +6,15 @@ use std::time::Duration;
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::env::pause;
+use dynamomini_coordinator::keyspace;
 use dynamomini_model::types::Namespace;
 use dynamomini_wire::atomic::{Output, Transaction};
+use dynamomini_wire::blob;
+use dynamomini_wire::blob::Blob;
 use dynamomini_wire::error::ServeError;
 use tokio::time::Instant;
 
+use crate::flushed;
 use crate::flushed::Flushed;
 use crate::sessions::AtomicNamespaces;
 use crate::storage::{Place, Storage};
@@ -27,16 +31,34 @@ impl AtomicNamespaces {
         namespace: &Namespace,
         deadline: Instant,
     ) -> Result<Flushed, ServeError> {
-        let output = self.submit(namespace, Transaction::Flush, deadline).await?;
-        Ok(Flushed { number: if let Output::Number(number) = output { Some(number) } else { None } })
+        let mut flushed = self.find_flushed(namespace, deadline).await?;
+        // Without the list, the scan reads every bucket. The request fails if the lease has just ended, or if the
+        // sequencer runs release 0.4.0.
+        if let Some(lease) = flushed.number
+            && let Ok(Output::Reply(list)) = self.submit(namespace, Transaction::StartClearing(lease), deadline).await
+            && let Ok(keys) = blob::decode::<Vec<Blob>>(&list.0)
+        {
+            let coordinator = self.coordinator();
+            let view = coordinator.view();
+            let keyspace = keyspace(&view, namespace)?;
+            let bucket_of = |key: &Blob| coordinator.locator.locate(keyspace, key).storage_key.bucket;
+            flushed.live_buckets = Some(keys.iter().map(bucket_of).collect());
+        }
+        Ok(flushed)
     }
 
-    /// Deletes the records that the latest `FLUSHDB` has left, if any. Fails if another `FLUSHDB` takes over.
+    async fn find_flushed(self: &Arc<Self>, namespace: &Namespace, deadline: Instant) -> Result<Flushed, ServeError> {
+        let output = self.submit(namespace, Transaction::Flush, deadline).await?;
+        Ok(Flushed::new(if let Output::Number(number) = output { Some(number) } else { None }))
+    }
+
+    /// Deletes the records that the latest `FLUSHDB` has left, if any. Fails if another `FLUSHDB` takes over. If a
+    /// snapshot postpones the work, leaves the rest to a later sweep.
     pub(super) async fn clear_flushed(self: &Arc<Self>, place: &Place) -> Result<(), ServeError> {
         let coordinator = self.coordinator();
         let place = &Arc::new(place.clone());
         // All changes before the lease are now stored as records, so the scan finds every key that it covers.
-        let flushed = self.prepare_scan(&place.namespace, Instant::now() + STEP_TIMEOUT).await?;
+        let flushed = self.find_flushed(&place.namespace, Instant::now() + STEP_TIMEOUT).await?;
         let Some(lease) = flushed.number else { return Ok(()) };
         let mut cursor = None;
         let mut limit = STEP_KEYS;
@@ -54,6 +76,7 @@ impl AtomicNamespaces {
             match self.submit(&place.namespace, Transaction::Clear { lease, keys, is_last }, deadline).await {
                 // Full owners have room only for small changes.
                 Err(error) if error.is_full() && limit > 1 => limit /= 2,
+                Err(error) if error == flushed::postponed() => return Ok(()),
                 Err(error) => return Err(error),
                 Ok(_) if is_last => {
                     coverage::reached(Branch::FlushCompleted);

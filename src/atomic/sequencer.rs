@@ -606,11 +606,15 @@ impl Sequencer {
         self.batch.lock().responsive.insert(coordinator.id, true);
 
         let default_expiry = policy.ttl.map(|ttl| now_ms.saturating_add(millis(ttl)));
+        let has_flush = self.draft.lock().register.header.flush_number().is_some();
+        let may_snapshot_after_flush =
+            has_flush && view.others().all(|member| coordinator.peer(member).is_newer_than_0_4());
         Ok(Environment {
             draft: self.draft.clone(),
             interpreter: coordinator.interpreter.get().cloned(),
             now_ms,
             default_expiry,
+            may_snapshot_after_flush,
         })
     }
 
@@ -669,9 +673,9 @@ impl Sequencer {
             let count = Box::pin(storage.count(now_ms, is_first_attempt)).await?;
             self.draft.lock().batch.key_count = count.map_or(KeyCount::Slow, KeyCount::Exact);
         }
-        let flushed = Flushed { number: self.draft.lock().register.header.flush_number() };
+        let flushed = Flushed::new(self.draft.lock().register.header.flush_number());
         for ((prefix, cursor), count) in std::mem::take(&mut needs.listings) {
-            let buckets = storage.list(&prefix, cursor, count, now_ms, flushed).await?;
+            let buckets = storage.list(&prefix, cursor, count, now_ms, &flushed).await?;
             let mut draft = self.draft.lock();
             draft.load_listing(self.coordinator.locator, &self.place.keyspace, prefix, buckets);
             if draft.batch.loaded_bytes > Knob::TransactionSize.size(limits::ATOMIC_LOADED_BYTES_MAX) {

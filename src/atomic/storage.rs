@@ -357,7 +357,7 @@ impl Storage {
         cursor: u64,
         count: usize,
         now_ms: u64,
-        flushed: Flushed,
+        flushed: &Flushed,
     ) -> Result<Buckets, ServeError> {
         let Self { coordinator, place, .. } = self;
         let locator = &coordinator.locator;

@@ -11,6 +11,7 @@ use dynamomini_wire::atomic::{Bundle, BundleReply, EndedWait, Entry, Output, Rel
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::command::{Effect, Inputs, Interpreter, LiveValue, TransactionInputs};
 use dynamomini_wire::error::ServeError;
+use dynamomini_wire::load::{Lease, LeaseState};
 use dynamomini_wire::script::ScriptRequest;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -101,6 +102,7 @@ impl Fixture {
             interpreter: Some(counters.clone()),
             now_ms: 1_000,
             default_expiry: None,
+            may_snapshot_after_flush: false,
         };
         let stored_bytes = Box::new(|key: &[u8]| if key.starts_with(b"bulk") { BULK_BYTES } else { 0 });
         let memory = RecordMemory::for_rounds(Arc::default());
@@ -342,6 +344,21 @@ async fn failure_is_uncertain_only_for_bundles_that_ran() {
     assert!(reply(first).unwrap_err().may_have_applied());
     let error = reply(second).unwrap_err();
     assert!(!error.may_have_applied() && error.is_full());
+}
+
+#[tokio::test(start_paused = true)]
+async fn snapshot_after_flush_needs_upgraded_members() {
+    let mut fixture = Fixture::new();
+    let lease = Lease { number: 0, active_ms: 0, state: LeaseState::Flushing };
+    fixture.environment.draft.lock().register.header.leases.push(lease);
+    let start = |session| Bundle { transactions: vec![(Transaction::StartSnapshot, 0)], ..bundle(session, &[]) };
+    let outcomes = |reply: Result<BundleReply, ServeError>| match reply.unwrap().into_plain() {
+        BundleReply::Done(outcomes) => outcomes,
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(outcomes(fixture.send(start(1))), [Err(crate::flushed::in_progress())]);
+    fixture.environment.may_snapshot_after_flush = true;
+    assert!(outcomes(fixture.send(start(2)))[0].is_ok());
 }
 
 #[tokio::test(start_paused = true)]

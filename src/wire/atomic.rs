@@ -187,7 +187,8 @@ pub enum Transaction {
     /// Deletes an internal record if it still has this version.
     Forget(Blob, u64),
     /// Extends the snapshot with this number. `None` starts a snapshot and ends all others. Release 0.4.0 sends that
-    /// while it believes that a member runs 0.3.0.
+    /// while it believes that a member runs 0.3.0. An extension returns the number of a `FLUSHDB` whose keys the snapshot
+    /// [must omit](RegisterHeader::flush_before), or else the snapshot's own number.
     KeepSnapshot(Option<u64>),
     /// Ends the snapshot with this number.
     EndSnapshot(u64),
@@ -202,6 +203,9 @@ pub enum Transaction {
     /// Takes a step under the lease with this number.
     Load(u64, LoadStep),
     /// Like `Flush`, for the restore with this lease. Returns the prefix of the keys to delete, unless none are left.
+    ///
+    /// With the lease of a `FLUSHDB`, returns the encoded list of the live keys, if the sequencer knows them and they are
+    /// few. Release 0.4.0 rejects such a lease.
     StartClearing(u64),
     /// Deletes records that a restore replaces, or that a `FLUSHDB` has left.
     Clear {
@@ -513,6 +517,11 @@ impl RegisterHeader {
     /// Returns the number of the `FLUSHDB` whose keys may still have records.
     pub fn flush_number(&self) -> Option<u64> {
         self.leases.iter().find(|lease| lease.state == LeaseState::Flushing).map(|lease| lease.number)
+    }
+
+    /// Returns the number of the `FLUSHDB` whose keys are absent from a snapshot, although they may still have records.
+    pub fn flush_before(&self, snapshot: u64) -> Option<u64> {
+        self.flush_number().filter(|number| *number < snapshot)
     }
 
     /// Checks whether a `FLUSHDB` has deleted the value that the change with this number has given to a key.

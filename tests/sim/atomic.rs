@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::anti_entropy::corrupt;
 use crate::cluster::{Cluster, Setup, address};
 use crate::fixtures::atomic::{NoPages, fill, is_page, run, start, stored};
+use crate::fixtures::snapshots::{plain, read_snapshot, start_snapshot};
 use crate::network::Conditions;
 use crate::redis_namespaces::requests;
 use crate::replicas::{converged, records};
@@ -215,6 +216,90 @@ fn flushdb_of_many_keys_is_one_change() {
             cluster.client(1).await.backup(0, &BackupRequest::StartSnapshot(Namespace::default())).await.unwrap();
         });
     }
+}
+
+#[test]
+fn scan_after_flushdb_skips_the_deleted_keys() {
+    simulate(27, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let client = &mut cluster.listeners.connection(1);
+        fill(client, "MSET", "k{} v", 5_000).await;
+        assert_eq!(run(client, "FLUSHDB; MSET k7 new other new").await, "OK");
+
+        let before = requests(&cluster, "scan", "ok").await;
+        let mut found = BTreeSet::new();
+        let mut cursor = "0".to_owned();
+        loop {
+            let reply = client.call(&format!("SCAN {cursor}")).await;
+            let Reply::Array(parts) = &reply else { panic!("{reply}") };
+            let Reply::Array(keys) = &parts[1] else { panic!("{reply}") };
+            found.extend(keys.iter().map(|key| key.to_string().replace('"', "")));
+            cursor = parts[0].to_string().replace('"', "");
+            if cursor == "0" {
+                break;
+            }
+        }
+        assert_eq!(Vec::from_iter(found), ["k7", "other"]);
+        let pages = requests(&cluster, "scan", "ok").await - before;
+        assert!(pages <= 6.0, "the scan has read {pages} pages");
+        assert!(stored(&cluster, 1, |key| key.starts_with(b"k")).await > 1_000, "the records are deleted later");
+    });
+}
+
+// The sequencer may crash while the snapshot lasts.
+#[test]
+fn snapshot_after_flushdb_does_not_wait_for_the_deletes() {
+    for victim in [None, Some(1), Some(2), Some(3)] {
+        simulate(28, 0.0, move |simulation| async move {
+            let mut cluster = start_on_disks(simulation).await;
+            let namespace = Namespace::default();
+            let admin = cluster.client(1).await;
+            let client = &mut cluster.listeners.connection(1);
+            fill(client, "MSET", "k{} v", 3_000).await;
+            assert_eq!(run(client, "FLUSHDB; MSET k0 saved other saved").await, "OK");
+            let snapshot = start_snapshot(&admin, &namespace).await.unwrap();
+            if let Some(victim) = victim {
+                cluster.crash(victim);
+                cluster.restart_node(victim).await;
+            }
+
+            // Reading a flushed key deletes its record. Neither that nor an overwrite may bring it into the snapshot.
+            let node = victim.map_or(1, |victim| victim % 3 + 1);
+            let client = &mut cluster.listeners.connection(node);
+            fill(client, "MSET", "k{} later", 50).await;
+            fill(client, "MGET", "k{}", 100).await;
+            sleep(Duration::from_secs(130)).await;
+            let is_user_key = |key: &[u8]| InternalKey::of(key).is_none();
+            assert!(stored(&cluster, node, is_user_key).await > 1_500, "the snapshot has waited for the deletes");
+            let is_image = |key: &[u8]| InternalKey::of(key) == Some(InternalKey::BeforeImage);
+            assert_eq!(stored(&cluster, node, is_image).await, 1);
+
+            let mut records = read_snapshot(&admin, &namespace, snapshot).await.unwrap();
+            records.sort_by_key(|record| record.key.clone());
+            assert_eq!(records, [plain(b"k0", b"saved"), plain(b"other", b"saved")]);
+            sleep(Duration::from_secs(130)).await;
+            assert_eq!(stored(&cluster, node, is_user_key).await, 51);
+        });
+    }
+}
+
+#[test]
+fn second_flushdb_ends_a_snapshot_that_follows_the_first() {
+    simulate(29, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let namespace = Namespace::default();
+        let admin = cluster.client(1).await;
+        let client = &mut cluster.listeners.connection(1);
+        fill(client, "MSET", "k{} v", 3_000).await;
+        let earlier = start_snapshot(&admin, &namespace).await.unwrap();
+        assert_eq!(run(client, "FLUSHDB").await, "OK");
+        let later = start_snapshot(&admin, &namespace).await.unwrap();
+        assert_eq!(run(client, "FLUSHDB").await, "OK");
+
+        let error = read_snapshot(&admin, &namespace, later).await.unwrap_err();
+        assert!(error.to_string().contains("the snapshot has ended"), "{error}");
+        assert_eq!(read_snapshot(&admin, &namespace, earlier).await.unwrap().len(), 3_000);
+    });
 }
 
 // Together, the values exceed what one transaction may read.
