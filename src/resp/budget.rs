@@ -1,4 +1,5 @@
-//! Memory accounting for one connection: unparsed input, in-flight commands, and unsent replies.
+//! Memory accounting for one connection: unparsed input, in-flight commands, unsent replies, and the state that it keeps
+//! between commands, such as a transaction, watched keys and names.
 //!
 //! A client may request many large values without reading any replies. The node therefore checks each value after
 //! reading it from the store, and discards the value if it does not fit in the connection's budget. The key is read
@@ -8,6 +9,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
+use bytes::Bytes;
 use dynamomini_commands::reply::CommandError;
 use tokio::sync::Notify;
 
@@ -21,7 +23,7 @@ const UNCOUNTED_MAX: usize = 4 * 1024;
 #[derive(Debug)]
 pub(super) struct MemoryBudget {
     server: Arc<Server>,
-    /// The size of the in-flight commands and of the replies.
+    /// The size of the in-flight commands, the replies and the reservations.
     buffered_bytes: AtomicUsize,
     /// The size of the unparsed input. It counts towards the server's total but not towards the connection's budget.
     /// Input is freed only by running the commands in it, and those commands could not start if the input had used up
@@ -119,6 +121,19 @@ impl MemoryBudget {
         Reservation { budget: self.clone(), bytes: 0 }
     }
 
+    /// Copies an argument that outlives its command. The copy is charged until its last reference is dropped, and does
+    /// not keep the input buffer alive.
+    pub(super) fn retain(self: &Arc<Self>, arg: &[u8]) -> Result<Bytes, CommandError> {
+        let mut memory = self.reservation();
+        memory.set(arg.len())?;
+        Ok(Bytes::from_owner(RetainedArg { bytes: arg.into(), _memory: memory }))
+    }
+
+    /// Checks whether the node has enough free memory for an idle connection to keep an empty buffer of `bytes`.
+    pub(super) fn may_keep_spare(&self, bytes: usize) -> bool {
+        bytes <= UNCOUNTED_MAX || self.server.local.headroom().fits(bytes, usize::MAX)
+    }
+
     /// Records that the command with this sequence number is the next to be answered.
     pub(super) fn advance_to(&self, sequence: u64) {
         if self.next_sequence.swap(sequence, Ordering::Relaxed) != sequence {
@@ -150,13 +165,7 @@ impl MemoryBudget {
     /// Checks that `bytes` more fit within the server's limit. The connection's limit is ignored, so use this only for
     /// a value that can be sent immediately.
     pub(super) fn check_server_limit(&self, bytes: usize) -> Result<(), CommandError> {
-        if bytes <= UNCOUNTED_MAX || self.fits_server(bytes) {
-            return Ok(());
-        }
-        let limit = limits::REDIS_BUFFERS_MAX;
-        Err(CommandError::unavailable(format!(
-            "this node has reached its memory limit, or its limit of {limit} buffered bytes for Redis clients"
-        )))
+        if bytes <= UNCOUNTED_MAX || self.fits_server(bytes) { Ok(()) } else { Err(server_limit_reached()) }
     }
 
     /// Checks that a reply of `bytes` fits within the node's memory limit, whatever the fixed limits allow.
@@ -194,7 +203,26 @@ impl MemoryBudget {
     }
 }
 
-/// Memory that a running command holds in addition to its arguments. Dropping the reservation releases it.
+fn server_limit_reached() -> CommandError {
+    let limit = limits::REDIS_BUFFERS_MAX;
+    CommandError::unavailable(format!(
+        "this node has reached its memory limit, or its limit of {limit} buffered bytes for Redis clients"
+    ))
+}
+
+struct RetainedArg {
+    bytes: Box<[u8]>,
+    _memory: Reservation,
+}
+
+impl AsRef<[u8]> for RetainedArg {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+/// Memory that a command holds in addition to its arguments, or leaves behind. Dropping the reservation releases it.
+#[derive(Debug)]
 pub(super) struct Reservation {
     budget: Arc<MemoryBudget>,
     bytes: usize,
@@ -204,7 +232,10 @@ impl Reservation {
     /// Changes the size of the reservation. Fails if its growth does not fit within the server's limit.
     pub(super) fn set(&mut self, bytes: usize) -> Result<(), CommandError> {
         let growth = bytes.saturating_sub(self.bytes);
-        self.budget.check_server_limit(growth)?;
+        // The exemption of small allocations depends on the whole size, or many small steps would never be checked.
+        if growth > 0 && bytes > UNCOUNTED_MAX && !self.budget.fits_server(growth) {
+            return Err(server_limit_reached());
+        }
         self.budget.remove(self.bytes);
         self.budget.charge(bytes, growth);
         self.bytes = bytes;

@@ -27,7 +27,6 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::atomic::blocking::BlockingCommand;
 use crate::atomic::route;
 use crate::atomic_request::reaches_atomic;
-use crate::budget::MemoryBudget;
 use crate::call::Call;
 use crate::input::{Input, ReadMode};
 use crate::late::Arrival;
@@ -107,12 +106,10 @@ impl Timeout {
 
 /// Serves a client until it disconnects, or until the listener stops and all in-flight commands have been answered.
 pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session: ClientSession) -> io::Result<()> {
-    let budget = MemoryBudget::new(&session.server);
     session.access.client.set_state(session.state.clone());
     let mut connection = Connection {
         stream: Metered { stream, server: session.server.clone() },
-        window: Window::new(session.server.clone(), budget.clone()),
-        budget,
+        window: Window::new(session.server.clone(), session.budget.clone()),
         // The login timeout counts from when the client connected, so it includes the TLS handshake.
         timer: Some((Timeout::Login, session.state.connected_at + Timeout::Login.duration())),
         input: Input::new(Arrival::new(&session.server, session.state.connected_at)),
@@ -139,7 +136,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
     // Commands that have started run to completion even if the client has disconnected.
     while !connection.window.is_empty() {
         connection.output = Output::default();
-        connection.budget.advance_to(connection.window.oldest_sequence());
+        connection.session.budget.advance_to(connection.window.oldest_sequence());
         connection.window.reject_queued();
         if let Some(completed) = connection.window.next_reply().await {
             connection.write_oldest(completed);
@@ -161,7 +158,6 @@ struct Connection<S> {
     waiting: Option<NextCommand>,
     /// The number of commands received since the connection was last idle.
     pipeline_len: usize,
-    budget: Arc<MemoryBudget>,
     /// The running timeout and its deadline.
     timer: Option<(Timeout, Instant)>,
     /// The blocking command in flight, if any. There is at most one, because such a command runs alone.
@@ -199,6 +195,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 }
                 if self.is_drained() {
                     self.pipeline_len = 0;
+                    if !self.session.budget.may_keep_spare(self.output.spare_bytes()) {
+                        self.output = Output::default();
+                    }
                 }
             }
 
@@ -290,7 +289,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             if !self.window.is_empty()
                 && (self.session.check_access().is_err() || self.session.state.principal != before.principal)
             {
-                self.budget.revoke_turns_before(self.window.next_sequence());
+                self.session.budget.revoke_turns_before(self.window.next_sequence());
             }
             return;
         }
@@ -311,7 +310,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let before = self.session.state.clone();
         let checked = self.session.check_access();
         if checked.is_err() || self.session.state.principal != before.principal {
-            self.budget.revoke_turns_before(self.window.next_sequence());
+            self.session.budget.revoke_turns_before(self.window.next_sequence());
             if let Some(blocking) = self.blocking.upgrade()
                 && let Some(old) = &before.principal
                 && let Some(new) = &self.session.state.principal
@@ -329,7 +328,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// Returns the reason why a command cannot start yet.
     fn obstacle(&mut self, NextCommand { command, args, claim, .. }: &NextCommand) -> Option<Stall> {
-        if !self.window.is_empty() && (!self.budget.fits(claim.bytes) || self.window.conflicts_with(claim)) {
+        if !self.window.is_empty() && (!self.session.budget.fits(claim.bytes) || self.window.conflicts_with(claim)) {
             return Some(Stall::Busy);
         }
         // An `EVALSHA` must not overtake the `EVAL` that loads its script.
@@ -410,7 +409,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             return unsent >= UNAUTHENTICATED_OUTPUT_MAX;
         }
         unsent >= limits::REDIS_FLUSH_BYTES
-            && (unsent >= limits::REDIS_CONNECTION_BYTES || !self.budget.fits(limits::REDIS_FLUSH_BYTES))
+            && (unsent >= limits::REDIS_CONNECTION_BYTES || !self.session.budget.fits(limits::REDIS_FLUSH_BYTES))
     }
 
     /// Decides how to read from the socket. Also starts a timeout if the connection cannot make progress until
@@ -418,11 +417,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     fn apply_backpressure(&mut self, stall: Stall) -> ReadMode {
         let is_output_full = stall == Stall::OutputFull || self.is_output_full();
         if !is_output_full {
-            self.budget.advance_to(self.window.oldest_sequence());
+            self.session.budget.advance_to(self.window.oldest_sequence());
         }
 
         let may_read_ahead = || {
-            self.input.backlog_bytes() < limits::REDIS_BACKLOG_MAX && self.budget.fits_server(limits::REDIS_FLUSH_BYTES)
+            self.input.backlog_bytes() < limits::REDIS_BACKLOG_MAX
+                && self.session.budget.fits_server(limits::REDIS_FLUSH_BYTES)
         };
         let (mode, timeout) = match (self.is_authenticated(), stall) {
             (false, Stall::NeedsInput) => (ReadMode::Parse, Some(Timeout::Login)),
@@ -436,7 +436,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             _ if may_read_ahead() => (ReadMode::Ahead, None),
             _ => (ReadMode::Paused, Some(Timeout::UnreadReplies)),
         };
-        let holds_overdraft = self.budget.has_overdraft() && !self.output.is_flushed();
+        let holds_overdraft = self.session.budget.has_overdraft() && !self.output.is_flushed();
         let timeout = if holds_overdraft { Some(Timeout::Overdraft) } else { timeout };
 
         if self.timer.map(|(running, _)| running) != timeout {
@@ -574,7 +574,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if self.input.arrival.is_late(&self.session.server, call.started) && command.has_effects() {
             return self.reject_late(command);
         }
-        let args = match self.transaction.intercept(&mut self.session, &self.budget, command, args) {
+        let args = match self.transaction.intercept(&mut self.session, command, args) {
             Action::Run(args) => args,
             Action::Reply(reply) => {
                 if command.has(Flag::Subscribes) {
@@ -741,7 +741,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             self.is_muted |= self.session.access.client.signal.is_killed();
         }
         self.write(&completed);
-        self.budget.remove(completed.bytes);
+        self.session.budget.remove(completed.bytes);
     }
 
     /// Queues a completed reply for sending, together with any later replies that are also ready.
@@ -825,7 +825,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         // The input of an unauthenticated client is not charged. It is small, and it must not use up the memory budget
         // that authenticated clients need.
         let input = if self.is_authenticated() { self.input.chargeable_bytes() } else { 0 };
-        let fits = self.budget.set_buffers(input, self.output.chargeable_bytes());
+        let fits = self.session.budget.set_buffers(input, self.output.chargeable_bytes());
         if !fits && stall == Stall::NeedsInput {
             let limit = limits::REDIS_BUFFERS_MAX;
             let message = format!(

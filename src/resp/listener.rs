@@ -14,6 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::access::Access;
+use crate::budget::MemoryBudget;
 use crate::script_state::register_interpreter;
 use crate::server::{Server, Settings};
 use crate::session::ClientSession;
@@ -212,5 +213,6 @@ fn new_session(server: &Arc<Server>, address: SocketAddr, id: u64, access: Acces
         reply_mode: ReplyMode::On,
         redirected_at: None,
     };
-    ClientSession { server: server.clone(), state: Arc::new(state), access, closing: false, subscriber: None }
+    let budget = MemoryBudget::new(server);
+    ClientSession { server: server.clone(), state: Arc::new(state), budget, access, closing: false, subscriber: None }
 }

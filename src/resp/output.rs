@@ -50,6 +50,11 @@ impl Output {
         self.len() - self.shared_len
     }
 
+    /// Returns the capacity that is kept for later replies.
+    pub(super) fn spare_bytes(&self) -> usize {
+        self.tail.capacity() - self.tail.len()
+    }
+
     /// Returns whether everything was written and flushed.
     pub(super) fn is_flushed(&self) -> bool {
         self.len() == 0 && !self.needs_flush

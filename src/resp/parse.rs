@@ -25,6 +25,8 @@ fn malformed<T>(message: impl Into<String>) -> Result<T, ParseError> {
 
 /// The maximum length of a line that holds an array or bulk string length.
 const LENGTH_LINE_MAX: usize = 64 * 1024;
+/// The size up to which a command may share its buffer with the commands after it.
+const SHARED_COMMAND_MAX: usize = 32 * 1024;
 
 /// An incremental command parser.
 #[derive(Debug, Default)]
@@ -109,6 +111,12 @@ impl Parser {
             input.advance(2);
             self.length = None;
             self.missing -= 1;
+        }
+
+        // A later command may be kept for long, for example in a transaction. As a slice of the same buffer, it would
+        // keep this command in memory. The second condition bounds the copying by the size of the input.
+        if self.bytes > SHARED_COMMAND_MAX && input.len() <= self.bytes {
+            *input = BytesMut::from(&input[..]);
         }
         Ok(Some(std::mem::take(&mut self.args)))
     }
@@ -264,6 +272,18 @@ mod tests {
         let read =
             parse_all(b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n\r\n*0\r\nping\n set a \"b\\x41 \\n\" 'c d'\r\n", true).unwrap();
         assert_eq!(read, [vec!["GET", "k"], vec!["ping"], vec!["set", "a", "bA \n", "c d"]]);
+    }
+
+    #[test]
+    fn later_command_does_not_keep_a_large_one_in_memory() {
+        let length = SHARED_COMMAND_MAX + 1;
+        let pipeline = format!("*1\r\n${length}\r\n{}\r\n*1\r\n$4\r\nPING\r\n", "x".repeat(length));
+        let mut input = BytesMut::from(pipeline.as_bytes());
+        let mut parser = Parser::default();
+        let large = parser.next(&mut input, true).unwrap().unwrap();
+        let later = parser.next(&mut input, true).unwrap().unwrap();
+        assert_eq!(later, ["PING"]);
+        assert!(large[0].is_unique());
     }
 
     #[test]

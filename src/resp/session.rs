@@ -10,6 +10,7 @@ use dynamomini_model::types::Consistency;
 use tokio::time::Instant;
 
 use crate::access::Access;
+use crate::budget::MemoryBudget;
 use crate::scope::CommandScope;
 use crate::server::Server;
 use crate::state::{ConnectionState, ReplyMode};
@@ -26,6 +27,7 @@ pub(super) struct ClientSession {
     pub(super) server: Arc<Server>,
     /// Copied on write, so that in-flight commands keep the state with which they started.
     pub(super) state: Arc<ConnectionState>,
+    pub(super) budget: Arc<MemoryBudget>,
     /// The credentials from which the principal in `state` is derived.
     pub(super) access: Access,
     /// Whether to close the connection after the pending replies.
@@ -121,7 +123,7 @@ pub(super) fn hello(session: &mut ClientSession, args: &Args) -> CommandResult {
                 rest
             }
             [arg, given, rest @ ..] if is(arg, "setname") => {
-                name = Some(checked_name(given)?);
+                name = Some(checked_name(session, given)?);
                 rest
             }
             [arg, ..] => {
@@ -216,10 +218,11 @@ pub(super) fn consistency(session: &mut ClientSession, args: &Args) -> CommandRe
     Ok(Reply::Map(vec![(Reply::bulk_str("read"), show(state.r)), (Reply::bulk_str("write"), show(state.w))]))
 }
 
-fn checked_name(name: &Bytes) -> Result<Bytes, CommandError> {
+/// Validates the name of a client or library, and returns a copy that is charged to the connection.
+fn checked_name(session: &ClientSession, name: &[u8]) -> Result<Bytes, CommandError> {
     let is_valid = name.iter().all(|byte| (b'!'..=b'~').contains(byte));
     let error = CommandError::from_static("ERR Client names cannot contain spaces, newlines or special characters.");
-    if is_valid { Ok(name.clone()) } else { Err(error) }
+    if is_valid { session.budget.retain(name) } else { Err(error) }
 }
 
 /// Runs the subcommands of `CLIENT` other than `LIST` and `KILL`.
@@ -233,7 +236,7 @@ pub(super) fn client(session: &mut ClientSession, args: &Args) -> CommandResult 
             Ok(if name.is_empty() { Reply::Null } else { Reply::Bulk(name.clone()) })
         }
         [name] if is_subcommand("setname") => {
-            session.state_mut().name = checked_name(name)?;
+            session.state_mut().name = checked_name(session, name)?;
             Ok(Reply::OK)
         }
         [attribute, text] if is_subcommand("setinfo") => {
@@ -247,7 +250,7 @@ pub(super) fn client(session: &mut ClientSession, args: &Args) -> CommandResult 
                     )));
                 }
             };
-            session.state_mut().library[index] = checked_name(text)?;
+            session.state_mut().library[index] = checked_name(session, text)?;
             Ok(Reply::OK)
         }
         [] if is_subcommand("info") => {

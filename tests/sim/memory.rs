@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use crate::cluster::{Cluster, Setup};
 use crate::fixtures::atomic::run;
 use crate::network::Conditions;
-use crate::resp_client::Reply;
+use crate::resp_client::{Connection, Reply};
 use crate::world::{Simulation, simulate};
 
 const NO_MEMORY: &str = "more memory than the node can spare";
@@ -259,5 +259,138 @@ fn write_batch_with_large_stored_records_is_divided() {
         assert!(native.multi_put(puts, PutOptions::default()).await.iter().all(Result::is_ok));
         assert!(times_reached(Branch::WriteBatchDivided) > 0);
         assert_eq!(native.get("k0").await.unwrap().siblings.len(), 2);
+    });
+}
+
+/// Sends commands on one new connection after another until the node rejects them for lack of memory. Returns the
+/// connections whose commands were accepted, and the rejected one.
+async fn connect_until_rejected(
+    cluster: &Cluster,
+    commands: &[String],
+    count_max: usize,
+) -> (Vec<Connection>, Connection) {
+    let mut accepted = Vec::new();
+    loop {
+        let mut connection = cluster.listeners.connection(1);
+        for command in commands {
+            let reply = connection.call(command).await;
+            if reply.is_error() {
+                assert!(reply.to_string().contains("memory limit"), "{reply}");
+                assert!(!accepted.is_empty(), "the first connection was rejected: {reply}");
+                return (accepted, connection);
+            }
+        }
+        accepted.push(connection);
+        assert!(accepted.len() <= count_max, "{} connections were accepted", accepted.len());
+    }
+}
+
+/// Returns `count` distinct arguments of 1000 bytes, each preceded by a space.
+fn long_arguments(first: usize, count: usize) -> String {
+    (first..first + count).map(|number| format!(" {number:01000}")).collect()
+}
+
+/// Each connection watches 1 MB of keys, in commands that are too small to be counted by themselves.
+#[test]
+fn watched_keys_are_limited() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, atomic()).await;
+        use_up_memory(&cluster).await;
+        let watches: Vec<String> = (0..320).map(|step| format!("WATCH{}", long_arguments(3 * step, 3))).collect();
+        let (mut accepted, mut rejected) = connect_until_rejected(&cluster, &watches, 8).await;
+
+        // The transaction must not run unguarded.
+        assert!(run(&mut rejected, "MULTI; SET k 1; EXEC").await.contains("the preceding WATCH failed"));
+
+        // Each way of ending a watch releases its memory.
+        assert_eq!(run(&mut accepted[0], "UNWATCH").await, "OK");
+        assert_eq!(run(&mut accepted[1], "MULTI; SET k 2; EXEC; GET k").await, Reply::bulk("2").to_string());
+        accepted.pop();
+        assert_eq!(connect_until_rejected(&cluster, &watches, 8).await.0.len(), 3);
+    });
+}
+
+#[test]
+fn names_and_transactions_are_limited() {
+    let long = "x".repeat(12_000);
+    let cases = [
+        vec![format!("CLIENT SETNAME {long}")],
+        vec![format!("HELLO 2 SETNAME {long}")],
+        vec![format!("CLIENT SETINFO lib-name {long}")],
+        vec!["MULTI".to_owned(), format!("SET k {long}")],
+    ];
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, Setup::default()).await;
+        use_up_memory(&cluster).await;
+        for commands in cases {
+            let (accepted, mut rejected) = connect_until_rejected(&cluster, &commands, 750).await;
+            // The connections of the previous case have released their memory.
+            assert!(accepted.len() > 650, "{} connections were accepted", accepted.len());
+            assert_eq!(run(&mut rejected, "RESET; CLIENT SETNAME short").await, "OK");
+            drop(accepted);
+            sleep(Duration::from_secs(1)).await;
+        }
+    });
+}
+
+#[test]
+fn subscriptions_are_limited() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, Setup::default()).await;
+        use_up_memory(&cluster).await;
+        let subscribes: Vec<String> =
+            (0..800).map(|number| format!("SUBSCRIBE{}", long_arguments(number, 1))).collect();
+        let (mut accepted, mut rejected) = connect_until_rejected(&cluster, &subscribes, 8).await;
+
+        accepted.pop();
+        sleep(Duration::from_secs(1)).await;
+        assert!(!rejected.call(&subscribes[799]).await.is_error());
+    });
+}
+
+/// Each command is small, but takes about 1 MB while it waits.
+#[test]
+fn blocked_commands_are_limited() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, atomic()).await;
+        use_up_memory(&cluster).await;
+        let keys: String = (0..2_000).map(|key| format!(" k{key}")).collect();
+        let pop = format!("BLPOP{keys} 0");
+        let mut waiting = Vec::new();
+        for _ in 0..7 {
+            let mut connection = cluster.listeners.connection(1);
+            connection.send(&[&pop]).await.unwrap();
+            sleep(Duration::from_millis(100)).await;
+            waiting.push(connection);
+        }
+
+        let client = &mut cluster.listeners.connection(1);
+        let reply = run(client, &format!("BLPOP{keys} other 1")).await;
+        assert!(reply.contains("memory limit"), "{reply}");
+        assert!(run(client, &format!("RPUSH other job; BLPOP{keys} other 1")).await.contains("job"));
+        assert_eq!(client.call("BLPOP other 1").await, Reply::Nil);
+
+        assert_eq!(run(client, "RPUSH k0 job").await, "1");
+        assert!(waiting[0].receive().await.unwrap().to_string().contains("job"));
+    });
+}
+
+/// The keys have 12 MB. The listing must fail while it collects them, and not only when its reply is complete.
+#[test]
+fn listed_keys_are_limited() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, Setup::default()).await;
+        let client = &mut cluster.listeners.connection(1);
+        let writes: Vec<String> = (0..3_000).map(|key| format!("SET {key:04000} v")).collect();
+        assert!(!client.pipeline(&writes).await.iter().any(Reply::is_error));
+        use_up_memory(&cluster).await;
+
+        for command in ["KEYS *", "SCAN 0 COUNT 100000"] {
+            let reply = run(client, command).await;
+            assert!(reply.contains("buffered bytes for Redis clients"), "{command}: {reply:.100}");
+        }
+        for command in ["KEYS *999", "SCAN 0 COUNT 100"] {
+            assert!(!client.call(command).await.is_error(), "{command}");
+        }
     });
 }

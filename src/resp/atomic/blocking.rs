@@ -19,13 +19,18 @@ use tokio_util::sync::CancellationToken;
 use crate::atomic_request::{prepare, send};
 use crate::scope::CommandScope;
 
+/// The number of copies of its arguments that a waiting command needs: its message, and the sequencer's.
+const ARGUMENT_COPIES: usize = 2;
+/// The approximate memory of one awaited key, in the lists of the listener and in the index of the sequencer.
+const AWAITED_KEY_OVERHEAD: usize = 512;
+
 /// A blocking command in flight. Its connection can end the wait.
 #[derive(Debug)]
 pub(crate) struct BlockingCommand {
     namespace: Namespace,
     keys: Vec<Bytes>,
     cancelled: CancellationToken,
-    /// The error that replaces the null reply, if the wait has ended because of a lost grant.
+    /// The error that replaces the null reply, if the wait has ended because of a lost grant or a lack of memory.
     denial: OnceLock<CommandError>,
 }
 
@@ -37,6 +42,12 @@ impl BlockingCommand {
     /// Ends the wait as if it had timed out. An element that has already been popped is still returned.
     pub(crate) fn cancel(&self) {
         self.cancelled.cancel();
+    }
+
+    /// Ends the wait with an error.
+    fn deny(&self, error: CommandError) {
+        self.denial.get_or_init(|| error);
+        self.cancel();
     }
 
     /// Ends the wait if the client has lost a grant for one of the keys, because the sequencer knows only the grants
@@ -51,8 +62,7 @@ impl BlockingCommand {
                 };
                 if was_allowed && !grants.allows(permission, &self.namespace, key) {
                     let message = grants.denial_message(name, permission, &self.namespace);
-                    self.denial.get_or_init(|| CommandError::denied(message));
-                    return self.cancel();
+                    return self.deny(CommandError::denied(message));
                 }
             }
         }
@@ -72,6 +82,11 @@ impl BlockingCommand {
         }
         let encoded = prepare(&scope, &self.namespace, Body::Blocking(to_blobs(&args)), false).await?;
         let keys = to_blobs(form.awaited_keys(&self.keys));
+        let mut memory = scope.budget.reservation();
+        if let Err(error) = memory.set(ARGUMENT_COPIES * encoded.len() + AWAITED_KEY_OVERHEAD * keys.len()) {
+            // The command may not wait. It still takes an element that is available, because that frees memory.
+            self.deny(error);
+        }
         let timer = async {
             match timeout {
                 Some(timeout) => sleep(timeout.saturating_sub(scope.started.elapsed())).await,

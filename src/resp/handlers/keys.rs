@@ -16,7 +16,7 @@ use dynamomini_wire::rpc::CountRequest;
 use futures_util::future::join_all;
 use rand::RngExt;
 
-use crate::handlers::pages::{Pages, SAMPLE_MIN};
+use crate::handlers::pages::{CollectedKeys, Pages, SAMPLE_MIN};
 use crate::scope::{CommandScope, KeyPart, KeyWrite};
 use crate::{atomic_request, databases, limits, topology};
 
@@ -127,14 +127,21 @@ pub(crate) async fn keys(scope: CommandScope, args: Args) -> CommandResult {
         return result;
     }
     let mut pages = Pages::with_prefix(&scope, literal_prefix(pattern), None);
-    let mut found = Vec::new();
+    let mut found = CollectedKeys::new(&scope);
     while let Some(page) = pages.next(limits::SCAN_PAGE_MAX).await? {
-        found.extend(page.into_iter().filter(|key| is_listed(key) && glob_matches(pattern, key)));
-        if found.len() > limits::REDIS_LISTED_MAX {
+        for key in page.iter().filter(|key| is_listed(key) && glob_matches(pattern, key)) {
+            // Copy the key, because a slice would keep the whole page in memory.
+            found.push(Bytes::copy_from_slice(key));
+        }
+        if found.keys.len() > limits::REDIS_LISTED_MAX {
             return Err(CommandError::err(format!("more than {} keys: use SCAN", limits::REDIS_LISTED_MAX)));
         }
+        if found.bytes > limits::REDIS_REPLY_MAX {
+            return Err(CommandError::err(format!("more than {} bytes of keys: use SCAN", limits::REDIS_REPLY_MAX)));
+        }
+        found.charge()?;
     }
-    Ok(Reply::bulk_array(found))
+    Ok(Reply::bulk_array(found.keys))
 }
 
 /// Runs `SCAN`. Every page ends at the end of a bucket, and the cursor is the number of the next bucket. A cursor is

@@ -9,6 +9,7 @@ use dynamomini_wire::blob::Blob;
 use dynamomini_wire::rpc::{ScanCursor, ScanRequest};
 use tokio::time::Instant;
 
+use crate::budget::Reservation;
 use crate::scope::CommandScope;
 
 /// The number of keys that a page requests beyond those that are wanted, in order to reach the end of their bucket. The
@@ -19,6 +20,33 @@ const READ_AHEAD: usize = 4;
 pub(super) const SAMPLE_MIN: usize = 1_000;
 /// The number of request timeouts after which even a small sample is cut short.
 const SAMPLE_TIMEOUTS_MAX: u32 = 4;
+
+/// The approximate memory of a collected key beyond its length.
+const KEY_OVERHEAD: usize = 64;
+
+/// The keys that a scan has collected for its reply. They are charged to the connection's memory budget.
+pub(super) struct CollectedKeys {
+    pub(super) keys: Vec<Bytes>,
+    /// The total length of the keys.
+    pub(super) bytes: usize,
+    memory: Reservation,
+}
+
+impl CollectedKeys {
+    pub(super) fn new(scope: &CommandScope) -> Self {
+        Self { keys: Vec::new(), bytes: 0, memory: scope.budget.reservation() }
+    }
+
+    pub(super) fn push(&mut self, key: Bytes) {
+        self.bytes += key.len();
+        self.keys.push(key);
+    }
+
+    /// Charges the keys that were added since the last call. Fails if the node has no memory for them.
+    pub(super) fn charge(&mut self) -> Result<(), CommandError> {
+        self.memory.set(self.bytes + self.keys.len() * KEY_OVERHEAD)
+    }
+}
 
 /// A scan over the keys with a prefix.
 pub(super) struct Pages<'a> {
@@ -95,7 +123,7 @@ impl<'a> Pages<'a> {
         min_keys: usize,
     ) -> Result<(Vec<Bytes>, Option<u32>), CommandError> {
         let local = &self.scope.server.local;
-        let mut keys: Vec<Bytes> = Vec::new();
+        let mut found = CollectedKeys::new(self.scope);
         // The last bucket to read. It is set once enough keys were collected or the scan is overdue.
         let mut stop_bucket = None;
 
@@ -104,8 +132,9 @@ impl<'a> Pages<'a> {
 
         // Beyond `min_keys`, the pages start small and grow, so that the rest of a large bucket needs few requests.
         loop {
-            let limit = match keys.len().checked_sub(min_keys) {
-                None => (min_keys - keys.len()).saturating_add(READ_AHEAD),
+            found.charge()?;
+            let limit = match found.keys.len().checked_sub(min_keys) {
+                None => (min_keys - found.keys.len()).saturating_add(READ_AHEAD),
                 Some(excess) => excess.max(1).saturating_mul(READ_AHEAD),
             };
             let limit = limit.min(limits::SCAN_PAGE_MAX);
@@ -114,11 +143,11 @@ impl<'a> Pages<'a> {
             for key in page {
                 let bucket = local.bucket(&self.namespace, &key);
                 if stop_bucket.is_some_and(|stop_bucket| stop_bucket != bucket) {
-                    return Ok((keys, Some(bucket.0)));
+                    return Ok((found.keys, Some(bucket.0)));
                 }
-                keys.push(key);
+                found.push(key);
                 current = bucket;
-                if keys.len() >= min_keys || self.is_overdue(keys.len()) {
+                if found.keys.len() >= min_keys || self.is_overdue(found.keys.len()) {
                     stop_bucket = Some(bucket);
                 }
             }
@@ -127,11 +156,11 @@ impl<'a> Pages<'a> {
             // stop here, because the next call starts that bucket from its beginning.
             if let Some(ScanCursor { bucket, .. }) = &self.next
                 && *bucket > current
-                && (stop_bucket.is_some() || (self.is_single_step && is_short) || self.is_overdue(keys.len()))
+                && (stop_bucket.is_some() || (self.is_single_step && is_short) || self.is_overdue(found.keys.len()))
             {
-                return Ok((keys, Some(bucket.0)));
+                return Ok((found.keys, Some(bucket.0)));
             }
         }
-        Ok((keys, None))
+        Ok((found.keys, None))
     }
 }

@@ -1,9 +1,11 @@
 //! The source code of the scripts that `EVALSHA` can run.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use dynamomini_commands::lua::sha1;
+use dynamomini_common::headroom::Headroom;
 use dynamomini_wire::script::ScriptId;
 use parking_lot::Mutex;
 
@@ -17,9 +19,12 @@ pub(crate) enum Origin {
     Load,
 }
 
-/// A cache with limits on the number and the total size of its scripts.
-#[derive(Debug, Default)]
-pub(crate) struct Cache(Mutex<Contents>);
+/// A cache with limits on the number and the total size of its scripts. It also evicts if the node's memory is used up.
+#[derive(Debug)]
+pub(crate) struct Cache {
+    contents: Mutex<Contents>,
+    headroom: Arc<Headroom>,
+}
 
 #[derive(Debug, Default)]
 struct Contents {
@@ -37,21 +42,26 @@ struct Entry {
 }
 
 impl Cache {
+    pub(crate) fn new(headroom: Arc<Headroom>) -> Self {
+        Self { contents: Mutex::default(), headroom }
+    }
+
     pub(crate) fn get(&self, id: &ScriptId) -> Option<Bytes> {
-        self.0.lock().touch(id).map(|entry| entry.source.clone())
+        self.contents.lock().touch(id).map(|entry| entry.source.clone())
     }
 
     /// Adds a script of at most [`limits::SCRIPT_SOURCE_MAX`] bytes, and returns its ID.
     pub(crate) fn insert(&self, source: &[u8], origin: Origin) -> ScriptId {
         let id = sha1(source);
-        let mut contents = self.0.lock();
+        let mut contents = self.contents.lock();
         if let Some(entry) = contents.touch(&id) {
             entry.origin = entry.origin.max(origin);
             return id;
         }
 
         while (contents.entries.len() >= limits::SCRIPT_CACHE_COUNT_MAX
-            || contents.bytes + source.len() > limits::SCRIPT_CACHE_BYTES_MAX)
+            || contents.bytes + source.len() > limits::SCRIPT_CACHE_BYTES_MAX
+            || !self.headroom.fits(source.len(), contents.bytes + source.len()))
             && let Some((&oldest, _)) = contents.entries.iter().min_by_key(|(_, entry)| (entry.origin, entry.last_used))
         {
             contents.remove(&oldest);
@@ -59,22 +69,23 @@ impl Cache {
         // The source is copied, because it may be a slice of a large network buffer.
         let entry = Entry { source: Bytes::copy_from_slice(source), origin, last_used: contents.clock };
         contents.bytes += source.len();
+        self.headroom.take(source.len(), contents.bytes);
         contents.entries.insert(id, entry);
         id
     }
 
     pub(crate) fn remove(&self, source: &[u8]) {
         let id = sha1(source);
-        self.0.lock().remove(&id);
+        self.contents.lock().remove(&id);
     }
 
     pub(crate) fn clear(&self) {
-        *self.0.lock() = Contents::default();
+        *self.contents.lock() = Contents::default();
     }
 
     /// Returns the number of scripts.
     pub(crate) fn count(&self) -> usize {
-        self.0.lock().entries.len()
+        self.contents.lock().entries.len()
     }
 }
 
@@ -97,7 +108,7 @@ mod tests {
 
     #[test]
     fn eviction_spares_loaded_and_recently_used_scripts() {
-        let cache = Cache::default();
+        let cache = Cache::new(Arc::default());
         let loaded = cache.insert(b"loaded", Origin::Load);
         let (used, unused) = (cache.insert(b"used", Origin::Eval), cache.insert(b"unused", Origin::Eval));
         for number in 0..limits::SCRIPT_CACHE_COUNT_MAX {
@@ -109,8 +120,20 @@ mod tests {
     }
 
     #[test]
+    fn cache_stays_small_without_memory() {
+        let headroom: Arc<Headroom> = Arc::default();
+        headroom.measure_with(|| Some(0));
+        let cache = Cache::new(headroom);
+        for byte in 0..100 {
+            let id = cache.insert(&vec![byte; limits::SCRIPT_SOURCE_MAX], Origin::Load);
+            assert!(cache.get(&id).is_some());
+        }
+        assert_eq!(cache.count(), limits::VALUE_MAX / limits::SCRIPT_SOURCE_MAX);
+    }
+
+    #[test]
     fn total_size_is_limited() {
-        let cache = Cache::default();
+        let cache = Cache::new(Arc::default());
         for byte in 0..100 {
             cache.insert(&vec![byte; limits::SCRIPT_SOURCE_MAX], Origin::Load);
         }

@@ -68,7 +68,7 @@ pub fn register_interpreter(node: &LocalClient, settings: ScriptSettings, env: &
     let state = Arc::new(ScriptState {
         settings,
         timeout_override_ms: AtomicU64::new(0),
-        cache: Cache::default(),
+        cache: Cache::new(node.headroom().clone()),
         running: Running::default(),
         clock: Clock::new(env),
         log_limiter: LogLimiter::new(limits::SCRIPT_LOGGED_PER_SECOND, Duration::from_secs(1)),

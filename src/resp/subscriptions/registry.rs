@@ -20,6 +20,8 @@ use crate::subscriptions::mailbox::{Frame, Mailbox, QueuedBytes};
 
 /// The approximate number of bytes that a subscription takes in memory, excluding its channel name or pattern.
 const SUBSCRIPTION_OVERHEAD: usize = 256;
+/// The free memory that new subscriptions need, as a multiple of their size. Their confirmations take the rest.
+const SUBSCRIBE_MEMORY_FACTOR: usize = 3;
 
 /// The kind of name to which a connection subscribes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,8 +99,8 @@ struct Tables {
 }
 
 impl Tables {
-    /// Checks that a connection's new subscriptions stay within the node's limits.
-    fn check_limits(&self, id: u64, topic: Topic, names: &[Bytes]) -> Result<(), CommandError> {
+    /// Checks that a connection's new subscriptions stay within the node's fixed limits. Returns their size.
+    fn check_limits(&self, id: u64, topic: Topic, names: &[Bytes]) -> Result<usize, CommandError> {
         let mailboxes = &self.mailboxes[topic as usize];
         let distinct: BTreeSet<&Bytes> = names.iter().collect();
         let (mut bytes, mut cost) = (self.bytes, self.pattern_cost);
@@ -122,7 +124,7 @@ impl Tables {
                 "the patterns on this node would exceed {limit} bytes, counted from the first to the last wildcard of each"
             )));
         }
-        Ok(())
+        Ok(bytes - self.bytes)
     }
 
     /// Adds a subscription if it is new, and returns the connection's number of subscriptions.
@@ -242,7 +244,13 @@ impl Registry {
         names: &[Bytes],
     ) -> Result<(), CommandError> {
         let mut tables = self.tables.lock();
-        tables.check_limits(id, topic, names)?;
+        let added = tables.check_limits(id, topic, names)?;
+        let needed = SUBSCRIBE_MEMORY_FACTOR * added;
+        if !self.headroom.fits(needed, tables.bytes + added) {
+            return Err(CommandError::unavailable("the subscriptions would exceed this node's memory limit"));
+        }
+        self.headroom.take(needed, tables.bytes + added);
+
         for name in names {
             // Copy the name, because a slice would keep the connection's whole input buffer alive.
             let name = Bytes::copy_from_slice(name);

@@ -69,13 +69,7 @@ struct Undo {
 
 impl Transaction {
     /// Decides what happens to a command that is ready to start.
-    pub(super) fn intercept(
-        &mut self,
-        session: &mut ClientSession,
-        budget: &Arc<MemoryBudget>,
-        command: &'static Command,
-        args: Args,
-    ) -> Action {
+    pub(super) fn intercept(&mut self, session: &mut ClientSession, command: &'static Command, args: Args) -> Action {
         // An `EXEC` that changes the state is a barrier, so `is_committed` has its final value here.
         if let Some(Undo { state, is_committed }) = self.undo.take()
             && !is_committed.load(Ordering::Relaxed)
@@ -85,7 +79,7 @@ impl Transaction {
             session.state = Arc::new(ConnectionState { principal, reply_mode, ..Arc::unwrap_or_clone(state) });
         }
 
-        let action = self.advance(session, budget, command, args);
+        let action = self.advance(session, command, args);
         let is_watching = matches!(self.watch, WatchState::Started(_));
         if session.state.is_watching != is_watching {
             Arc::make_mut(&mut session.state).is_watching = is_watching;
@@ -93,17 +87,11 @@ impl Transaction {
         action
     }
 
-    fn advance(
-        &mut self,
-        session: &mut ClientSession,
-        budget: &Arc<MemoryBudget>,
-        command: &'static Command,
-        args: Args,
-    ) -> Action {
+    fn advance(&mut self, session: &mut ClientSession, command: &'static Command, args: Args) -> Action {
         let result = match (command.run, &mut self.queue) {
             (Run::Transaction(Control::Multi), None) => {
                 self.queue = Some(Queue::new(
-                    budget,
+                    &session.budget,
                     SingleKey::new(session, self.watch.watched()),
                     self.watch.atomic_namespace().cloned(),
                 ));

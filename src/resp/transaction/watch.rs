@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::atomic::listener;
+use crate::budget::Reservation;
 use crate::session::ClientSession;
 use crate::state::ConnectionState;
 use crate::transaction::{Action, Task};
@@ -23,6 +24,8 @@ use crate::{limitation, rate_limit};
 
 /// The size of the keys that a connection may watch in an atomic namespace.
 const WATCHED_BYTES_MAX: usize = 1024 * 1024;
+/// The memory of a watched key beyond its size in the limit: its version, its share of the map, and its allocations.
+const WATCHED_KEY_OVERHEAD: usize = 96;
 
 /// Reports to the operator that a client needs a key besides the watched one, and returns the error for the client.
 pub(super) fn reject_second_key(session: &ClientSession) -> CommandError {
@@ -56,6 +59,16 @@ pub(super) struct WatchedVersions {
     bytes: usize,
     /// The number of `WATCH` commands that have started and not succeeded.
     failures: usize,
+    /// The charge for the keys, which lasts until their transaction has ended.
+    memory: Option<Reservation>,
+}
+
+impl WatchedVersions {
+    /// Charges the watched keys and `new_keys` further ones, whose size is `new_bytes`.
+    fn charge(&mut self, new_keys: usize, new_bytes: usize) -> Result<(), CommandError> {
+        let bytes = self.bytes + new_bytes + (self.versions.len() + new_keys) * WATCHED_KEY_OVERHEAD;
+        self.memory.as_mut().map_or(Ok(()), |memory| memory.set(bytes))
+    }
 }
 
 /// The effect of a connection's `WATCH` commands on its next `EXEC`.
@@ -76,7 +89,8 @@ impl WatchState {
     /// Runs `WATCH`.
     pub(super) fn add(&mut self, session: &ClientSession, keys: &[Bytes], atomic: Option<&Namespace>) -> Action {
         if let (Self::Nothing, Some(namespace)) = (&*self, atomic) {
-            *self = Self::Atomic(namespace.clone(), Arc::default());
+            let watched = WatchedVersions { memory: Some(session.budget.reservation()), ..WatchedVersions::default() };
+            *self = Self::Atomic(namespace.clone(), Arc::new(Mutex::new(watched)));
         }
         if let Self::Atomic(namespace, watched) = self {
             watched.lock().failures += 1;
@@ -140,7 +154,7 @@ impl WatchState {
     pub(super) fn take_versions(&self) -> WatchedVersions {
         let Self::Atomic(_, watched) = self else { return WatchedVersions::default() };
         let watched = &mut *watched.lock();
-        WatchedVersions { versions: std::mem::take(&mut watched.versions), ..*watched }
+        WatchedVersions { versions: std::mem::take(&mut watched.versions), memory: watched.memory.take(), ..*watched }
     }
 
     /// Returns the watched key, if any. Fails if `WATCH` has failed, because the transaction must not run unguarded. A
@@ -169,13 +183,14 @@ fn add_versions(
     watched: &Arc<Mutex<WatchedVersions>>,
     keys: &[Bytes],
 ) -> Result<Action, CommandError> {
-    let keys: Vec<Bytes> = keys.iter().map(|key| Bytes::copy_from_slice(key)).collect();
     let bytes: usize = keys.iter().map(|key| size_of::<Bytes>() + key.len()).sum();
     if watched.lock().bytes + bytes > WATCHED_BYTES_MAX {
         return Err(CommandError::err(format!("the watched keys are limited to {WATCHED_BYTES_MAX} bytes")));
     }
     let receipt = rate_limit::admit(&session.server, &session.state, keys.iter(), bytes)?;
+    watched.lock().charge(keys.len(), bytes)?;
 
+    let keys: Vec<Bytes> = keys.iter().map(|key| Bytes::copy_from_slice(key)).collect();
     let namespace = namespace.clone();
     let watched = watched.clone();
     let task: Task = Box::new(move |scope| {
@@ -192,6 +207,8 @@ fn add_versions(
                     entry.insert(version);
                 }
             }
+            // Release the charge for the keys that were already watched.
+            watched.charge(0, 0)?;
             watched.failures -= 1;
             Ok(Reply::OK)
         })
