@@ -8,9 +8,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini_commands::reply::CommandError;
+use dynamomini_common::env::millis;
 use tokio::sync::Notify;
 
 use crate::limits;
@@ -38,6 +40,8 @@ pub(super) struct MemoryBudget {
     advanced: Notify,
     /// The sequence number of the first command that has started with the client's current grants.
     first_authorized: AtomicU64,
+    /// The time for which a scan may run, which is unlimited while the client is known to be connected.
+    scan_time_max_ms: AtomicU64,
 }
 
 impl MemoryBudget {
@@ -51,6 +55,7 @@ impl MemoryBudget {
             next_sequence: AtomicU64::new(0),
             advanced: Notify::new(),
             first_authorized: AtomicU64::new(0),
+            scan_time_max_ms: AtomicU64::new(u64::MAX),
         })
     }
 
@@ -160,6 +165,20 @@ impl MemoryBudget {
     /// Checks whether a command that has waited for its turn must not use the store any more.
     pub(super) fn is_turn_revoked(&self, sequence: u64) -> bool {
         sequence < self.first_authorized.load(Ordering::Relaxed)
+    }
+
+    /// Makes the connection's scans stop once they have run for `time`, because nobody may read their replies.
+    pub(super) fn limit_scans_to(&self, time: Duration) {
+        self.scan_time_max_ms.fetch_min(millis(time), Ordering::Relaxed);
+    }
+
+    /// Checks that a scan which has run for `elapsed` may read another page.
+    pub(super) fn check_scan_time(&self, elapsed: Duration) -> Result<(), CommandError> {
+        if millis(elapsed) < self.scan_time_max_ms.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        // The error is not transient, because that would reject the writes which the client has sent after the scan.
+        Err(CommandError::from_static("ERR the scan was stopped, because the connection is closing"))
     }
 
     /// Checks that `bytes` more fit within the server's limit. The connection's limit is ignored, so use this only for

@@ -119,6 +119,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
         output: Output::default(),
         waiting: None,
         pipeline_len: 0,
+        latest_scan: None,
         blocking: Weak::new(),
         is_wait_abandoned: false,
         awaits_blocking_reply: false,
@@ -133,7 +134,8 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
     connection.is_muted = true;
     connection.session.subscriber = None;
     connection.cancel_blocking();
-    // Commands that have started run to completion even if the client has disconnected.
+    connection.session.budget.limit_scans_to(Duration::ZERO);
+    // Other commands that have started run to completion even if the client has disconnected.
     while !connection.window.is_empty() {
         connection.output = Output::default();
         connection.session.budget.advance_to(connection.window.oldest_sequence());
@@ -160,6 +162,8 @@ struct Connection<S> {
     pipeline_len: usize,
     /// The running timeout and its deadline.
     timer: Option<(Timeout, Instant)>,
+    /// The sequence number of the latest command that lists or counts the keys of a database.
+    latest_scan: Option<u64>,
     /// The blocking command in flight, if any. There is at most one, because such a command runs alone.
     blocking: Weak<BlockingCommand>,
     /// Whether the client has closed its side of the connection before that command has completed.
@@ -186,6 +190,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             if self.session.closing || self.input.has_ended() {
                 self.is_wait_abandoned |= self.input.has_ended() && self.is_blocking();
                 self.cancel_blocking();
+            }
+            if self.input.has_ended() {
+                // A client such as `nc` closes its side and still reads the replies, so short scans must complete.
+                self.session.budget.limit_scans_to(self.session.server.settings.timeout);
             }
             self.serve_subscriber()?;
             self.charge_buffers(stall);
@@ -296,6 +304,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
         if self.session.access.client.signal.is_killed() {
             self.session.server.record_disconnect(self.session.state.address, DisconnectReason::Killed);
+            self.session.budget.limit_scans_to(Duration::ZERO);
             self.window.reject_queued();
             self.stop_taking_commands();
         }
@@ -391,6 +400,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.blocking.strong_count() > 0
     }
 
+    fn is_scanning(&self) -> bool {
+        self.latest_scan.is_some_and(|sequence| sequence >= self.window.oldest_sequence())
+    }
+
     /// Ends the wait of the blocking command, if there is one.
     fn cancel_blocking(&self) {
         if let Some(blocking) = self.blocking.upgrade() {
@@ -430,8 +443,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             _ if self.session.closing => (ReadMode::Discard, (!self.output.is_flushed()).then_some(Timeout::Close)),
             (_, Stall::NeedsInput) => (ReadMode::Parse, None),
             (_, Stall::AwaitingForwarding) => (ReadMode::Paused, Some(Timeout::Subscribe)),
-            // Only a read reveals that the client of a blocking command has disconnected.
-            _ if self.is_blocking() && !self.input.has_ended() && may_read_ahead() => (ReadMode::Ahead, None),
+            // Only a read reveals that the client of a blocking command or a scan has disconnected.
+            _ if (self.is_blocking() || self.is_scanning()) && !self.input.has_ended() && may_read_ahead() => {
+                (ReadMode::Ahead, None)
+            }
             _ if !is_output_full || self.input.has_ended() => (ReadMode::Paused, None),
             _ if may_read_ahead() => (ReadMode::Ahead, None),
             _ => (ReadMode::Paused, Some(Timeout::UnreadReplies)),
@@ -619,6 +634,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                         self.window.push_queued(claim, admission, command, args, self.input.arrival);
                     }
                     (Ok(receipt), None) => {
+                        if command.has(Flag::WholeDatabase) && command.access == KeyAccess::Read {
+                            self.latest_scan = Some(self.window.next_sequence());
+                        }
                         self.submit(claim, receipt, call, |scope| dispatch::run(command, scope, args))
                     }
                     (Ok(receipt), Some(namespace)) => {

@@ -283,3 +283,63 @@ fn slow_pipeline_survives_eof_and_short_pause() {
         assert_eq!(observer.call("INCR n").await, Reply::Integer(101));
     });
 }
+
+/// Starts three nodes with keys for several pages, and makes a scan of all of them take several command timeouts.
+async fn start_with_slow_scans(simulation: Simulation) -> Cluster {
+    let setup = Setup { nodes: 3, replica_timeout: Some(COMMAND_TIMEOUT / 2), ..Setup::default() };
+    let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+    let mut client = cluster.listeners.connection(1);
+    let writes: Vec<String> = (0..20 * limits::SCAN_PAGE_MAX).map(|key| format!("SET k{key} v")).collect();
+    assert!(!client.pipeline(&writes).await.iter().any(Reply::is_error));
+    for peer in [2, 3] {
+        cluster.network.set_both(address(1).ip(), address(peer).ip(), |link| link.latency = COMMAND_TIMEOUT / 20);
+    }
+    cluster
+}
+
+#[test]
+fn scan_stops_when_its_client_is_gone() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start_with_slow_scans(simulation).await;
+        let mut observer = cluster.listeners.connection(1);
+        let started = Instant::now();
+        assert_eq!(observer.call("KEYS *x").await, Reply::Array(Vec::new()));
+        assert!(started.elapsed() > 3 * COMMAND_TIMEOUT, "{:?}", started.elapsed());
+
+        // The write waits for the scan, so the connection has no need for further input. It still runs.
+        let mut client = cluster.listeners.connection(1);
+        client.send(&["KEYS *x", "SET after 1"]).await.unwrap();
+        client.shut_down().await.unwrap();
+        let reply = timeout(2 * COMMAND_TIMEOUT, client.receive()).await.unwrap().unwrap();
+        assert!(reply.is_error_with("ERR the scan was stopped"), "{reply}");
+        assert_eq!(client.receive().await.unwrap(), Reply::ok());
+
+        // A short scan completes for a client that has only stopped sending.
+        let mut client = cluster.listeners.connection(1);
+        client.send(&["SCAN 0"]).await.unwrap();
+        client.shut_down().await.unwrap();
+        assert!(!client.receive().await.unwrap().is_error());
+
+        let mut client = cluster.listeners.connection(1);
+        let id = client.call("CLIENT ID").await;
+        client.send(&["KEYS *x"]).await.unwrap();
+        sleep(COMMAND_TIMEOUT / 10).await;
+        observer.send(&[format!("CLIENT KILL ID {id}")]).await.unwrap();
+        assert!(timeout(COMMAND_TIMEOUT / 2, client.receive()).await.unwrap().unwrap().is_error());
+        assert_eq!(observer.receive().await.unwrap(), Reply::Integer(1));
+
+        // The reply to `PING` cannot be sent, which shows that the connection is lost.
+        let mut client = cluster.listeners.connection(1);
+        client.send(&["PING", "KEYS *x"]).await.unwrap();
+        drop(client);
+        sleep(COMMAND_TIMEOUT / 2).await;
+        assert!(observer.call("INFO commandstats").await.to_string().contains("cmdstat_keys:calls=4,"));
+
+        // A flush is a write, so it completes.
+        let mut client = cluster.listeners.connection(1);
+        client.send(&["PING", "FLUSHDB"]).await.unwrap();
+        drop(client);
+        sleep(60 * COMMAND_TIMEOUT).await;
+        assert_eq!(observer.call("DBSIZE").await, Reply::Integer(0));
+    });
+}

@@ -59,6 +59,8 @@ pub(super) struct Pages<'a> {
     /// Whether to stop after a page that has fewer keys than requested. A page is cut short when the scan has skipped
     /// many deleted or expired keys.
     is_single_step: bool,
+    /// Whether the scan serves only to produce a reply, so that it can stop when the client has disconnected.
+    is_for_reply: bool,
 }
 
 impl<'a> Pages<'a> {
@@ -69,12 +71,20 @@ impl<'a> Pages<'a> {
         // A prefix that is longer than any valid key matches nothing.
         let next =
             (prefix.len() <= limits::KEY_MAX).then(|| ScanCursor { bucket: Bucket(from.unwrap_or(0)), after: None });
-        Self { scope, namespace, prefix: Blob::copy(prefix), next, started: Instant::now(), is_single_step: false }
+        Self {
+            scope,
+            namespace,
+            prefix: Blob::copy(prefix),
+            next,
+            started: Instant::now(),
+            is_single_step: false,
+            is_for_reply: true,
+        }
     }
 
-    /// Starts a scan of all keys in a namespace.
+    /// Starts a scan of all keys in a namespace, which continues even if the client disconnects.
     pub(super) fn all(scope: &'a CommandScope, namespace: &Namespace) -> Self {
-        Self { namespace: namespace.clone(), ..Self::with_prefix(scope, &[], None) }
+        Self { namespace: namespace.clone(), is_for_reply: false, ..Self::with_prefix(scope, &[], None) }
     }
 
     /// Makes [`Self::read_to_bucket_boundary`] stop after roughly one page, even if it has found fewer keys than
@@ -86,6 +96,9 @@ impl<'a> Pages<'a> {
     /// Returns the next page, which may be empty, or `None` at the end.
     pub(super) async fn next(&mut self, limit: usize) -> Result<Option<Vec<Bytes>>, CommandError> {
         let Some(cursor) = self.next.take() else { return Ok(None) };
+        if self.is_for_reply {
+            self.scope.budget.check_scan_time(self.scope.started.elapsed())?;
+        }
         if self.scope.server.is_unused(&self.namespace) {
             // Some tools scan every database. Such a scan should not create the namespace of a database that was never
             // used.
