@@ -443,7 +443,7 @@ impl LocalClient {
         let trace = self.next_trace();
         let caller = principal.caller(bytes, deadline);
         let (serve, traced) = (&self.0.serve, Traced { trace, layout: None, request });
-        let Some((admitted, scope)) = serve.admit_now(caller, &traced) else {
+        let Some((admitted, scope)) = serve.try_admit(caller, &traced) else {
             return serve.answer_boxed(caller, traced).await;
         };
 

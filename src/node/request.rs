@@ -70,9 +70,12 @@ impl<'a> Caller<'a> {
         }
     }
 
-    /// Shortens the deadline by the time that the request was delayed on its way, so that the deadline passes when the
+    /// Shortens the deadline of a write by the time that it was delayed on its way, so that the deadline passes when the
     /// sender gives up.
-    pub(super) fn without_transit_delay(self) -> Self {
+    pub(super) fn with_deadline_for(self, request: &Request) -> Self {
+        if !request.starts_write() {
+            return self;
+        }
         let delay = self.sent.map_or(Duration::ZERO, |sent| self.arrived.saturating_duration_since(sent));
         let timeout = self.deadline.saturating_duration_since(self.arrived);
         Self { deadline: self.arrived + timeout.saturating_sub(delay), ..self }

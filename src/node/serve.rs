@@ -1,4 +1,7 @@
 //! The entry point for requests: decodes, admits, authorizes and dispatches them, and encodes the response.
+//!
+//! Every request is checked in [`Serve::admit`] and ends in [`AdmittedRequest::end`]. In between, a read or a write that
+//! finds free capacity runs on callbacks, and any other request runs in a future.
 
 use std::sync::Arc;
 
@@ -62,7 +65,7 @@ impl Handler for Serve {
     fn dispatch(&self, incoming: Incoming, responder: Responder) {
         let caller = Caller::of(&incoming);
         let decoded = Traced::decode(&incoming.body);
-        match (decoded.as_ref().ok().and_then(|traced| self.admit_now(caller, traced)), decoded) {
+        match (decoded.as_ref().ok().and_then(|traced| self.try_admit(caller, traced)), decoded) {
             (Some((admitted, scope)), Ok(traced)) => {
                 let peer = incoming.peer.clone();
                 let admission = self.admission(&caller).clone();
@@ -95,11 +98,12 @@ impl Handler for Serve {
     }
 }
 
-/// A request that [`Serve::admit_now`] has admitted.
+/// The bookkeeping of a request from its admission to its response.
 pub(super) struct AdmittedRequest {
     tracker: RequestTracker,
     receipt: Option<Receipt>,
-    _permit: Admitted,
+    /// The request's share of the node's capacity, once it has one.
+    permit: Option<Admitted>,
 }
 
 impl AdmittedRequest {
@@ -115,35 +119,57 @@ impl AdmittedRequest {
 }
 
 impl Serve {
-    /// Admits a read, a write or a command that can start at once, so that it needs no task. The scope is an error if
-    /// the request must be rejected. Any other request must go through [`Serve::answer`], which makes the same checks.
-    pub(super) fn admit_now(
+    /// Starts tracking a request, makes all checks, and charges the rate limits. The scope is an error if the request
+    /// must be rejected. Without a `permit`, the request waits for capacity in [`Serve::run`].
+    fn admit(
+        &self,
+        caller: Caller<'_>,
+        traced: &Traced,
+        permit: Option<Admitted>,
+    ) -> (AdmittedRequest, Result<OwnedScope, ServeError>) {
+        let core = &self.0;
+        let request = &traced.request;
+        let caller = caller.with_deadline_for(request);
+        let (tracker, scope) = RequestTracker::begin(core, &caller, Some(traced));
+        let mut admitted = AdmittedRequest { tracker, receipt: None, permit };
+
+        match self.check_sender(&caller, traced).and_then(|()| self.check_rate_limits(&caller, request)) {
+            Ok(receipt) => admitted.receipt = receipt,
+            Err(error) => return (admitted, Err(error)),
+        }
+
+        let authorized =
+            self.check_caller(&caller, request.starts_write(), scope.deadline).and_then(|()| match request {
+                Request::Submit(submission) if caller.peer.is_none() => {
+                    rights::check_command(caller.identity, submission)
+                }
+                request => rights::check(core, caller.identity, request),
+            });
+        if let Err(error) = &authorized
+            && let Some(action) = Action::of(caller.identity, request.properties().callers, request)
+        {
+            core.audit.record_reply(caller.identity, caller.label, action, &Err(error.clone()));
+        }
+        (admitted, authorized.map(|()| scope))
+    }
+
+    /// Calls [`Serve::admit`] for a read, a write or a command that can start at once, so that it needs no task. Returns
+    /// `None` for any other request, which [`Serve::answer`] must serve.
+    pub(super) fn try_admit(
         &self,
         caller: Caller<'_>,
         traced: &Traced,
     ) -> Option<(AdmittedRequest, Result<OwnedScope, ServeError>)> {
-        let (core, request) = (&self.0, &traced.request);
-        // A client that sends `Submit` over QUIC is rejected, which the audit log must record.
-        let is_client = caller.peer.is_some() && !matches!(caller.identity, Identity::Node(_));
-        let is_ordinary = matches!(request, Request::Get(_)) || request.as_write().is_some();
-        if !(is_ordinary || matches!(request, Request::Submit(_)) && !is_client)
-            || self.may_be_outdated(&caller, traced)
-        {
+        let request = &traced.request;
+        let is_coordinated = matches!(request, Request::Get(_) | Request::Submit(_)) || request.as_write().is_some();
+        if !is_coordinated || self.may_be_outdated(&caller, traced) {
             return None;
         }
-
         let permit = self.admission(&caller).try_enter(request.properties().cost, caller.bytes)?;
-        let caller = if request.starts_write() { caller.without_transit_delay() } else { caller };
-        let (tracker, scope) = RequestTracker::begin(core, &caller, Some(traced));
-        let mut admitted = AdmittedRequest { tracker, receipt: None, _permit: permit };
-        let checked = self.check_before_admission(&caller, traced).and_then(|receipt| {
-            admitted.receipt = receipt;
-            self.check_after_admission(&caller, request, scope.deadline)
-        });
-        Some((admitted, checked.map(|()| scope)))
+        Some(self.admit(caller, traced, Some(permit)))
     }
 
-    /// Like [`Serve::admit_now`], for Redis commands in an atomic namespace. A rejection is recorded here. The executor
+    /// Like [`Serve::admit`], for Redis commands in an atomic namespace. A rejection is recorded here. The executor
     /// checks the grants, because a script reveals its keys only as it runs.
     ///
     /// The commands wait in the queue of their namespace instead of the node's. That keeps them in order, and a slow
@@ -162,7 +188,7 @@ impl Serve {
             Ok(permit) => {
                 let counter = if may_write { &core.meters.puts } else { &core.meters.gets };
                 counter.increment();
-                Ok(AdmittedRequest { tracker, receipt: None, _permit: permit })
+                Ok(AdmittedRequest { tracker, receipt: None, permit: Some(permit) })
             }
             Err(error) => {
                 tracker.end(caller.label, &Reply::Error(error.clone()), &StageTimings::default());
@@ -171,7 +197,7 @@ impl Serve {
         }
     }
 
-    /// Passes a request that [`Serve::admit_now`] has admitted to the coordinator. `respond` must not block.
+    /// Passes a request that [`Serve::try_admit`] has admitted to the coordinator. `respond` must not block.
     pub(super) fn coordinate(
         &self,
         caller: Caller<'_>,
@@ -254,38 +280,46 @@ impl Serve {
     async fn answer(&self, caller: Caller<'_>, decoded: Result<Traced, postcard::Error>) -> Reply {
         let core = &self.0;
         let (decoded, is_explained) = examine::unwrap_explain(caller.identity, decoded);
-        let starts_write = decoded.as_ref().is_ok_and(|traced| traced.request.starts_write());
-        let caller = if starts_write { caller.without_transit_delay() } else { caller };
+        let traced = match decoded {
+            Ok(traced) => traced,
+            Err(error) => {
+                let text = format!("failed to decode the request: {error}; the sender may run a newer release");
+                return self.reject(&caller, None, ServeError::Invalid(text));
+            }
+        };
         // If this node's layout or catalog may be outdated, update them before the request is registered as in flight.
         // The request is then registered with the layout version that it will actually use.
-        let caught_up = match &decoded {
-            Ok(traced) if self.may_be_outdated(&caller, traced) => {
-                Box::pin(self.catch_up(&caller, traced.layout)).await
-            }
-            _ => Ok(()),
-        };
-        let (tracker, scope) = RequestTracker::begin(core, &caller, decoded.as_ref().ok());
-        let explain_guard = is_explained.then(|| ExplainGuard::begin(core, scope.trace, caller.arrived));
+        if self.may_be_outdated(&caller, &traced)
+            && let Err(error) = Box::pin(self.catch_up(&caller, &traced)).await
+        {
+            return self.reject(&caller, Some(&traced), error);
+        }
 
-        let reply = match decoded {
-            Ok(traced) => {
+        let explain_guard = is_explained.then(|| ExplainGuard::begin(core, traced.trace, caller.arrived));
+        let (mut admitted, scope) = self.admit(caller, &traced, None);
+        let no_stages = StageTimings::default();
+        let (reply, stages) = match &scope {
+            Ok(scope) => {
                 let span = caller.span(&traced);
-                match caught_up.and_then(|()| self.check_before_admission(&caller, &traced)) {
-                    Ok(receipt) => self.admit(caller, traced.request, receipt, scope.borrow()).instrument(span).await,
-                    Err(error) => Err(error),
-                }
+                let reply = self.run(caller, traced.request, &mut admitted, scope.borrow()).instrument(span).await;
+                (reply, &scope.stages)
             }
-            Err(error) => Err(ServeError::Invalid(format!(
-                "failed to decode the request: {error}; the sender may run a newer release"
-            ))),
+            Err(error) => (Err(error.clone()), &no_stages),
         };
 
-        let reply = reply.unwrap_or_else(Reply::Error);
-        tracker.end(caller.label, &reply, &scope.stages);
+        let reply = admitted.end(caller.label, reply, stages);
         match explain_guard {
-            Some(explain_guard) => explain_guard.end(reply, &scope.stages),
+            Some(explain_guard) => explain_guard.end(reply, stages),
             None => reply,
         }
+    }
+
+    /// Records a request that has failed before its admission, and returns its reply.
+    fn reject(&self, caller: &Caller<'_>, traced: Option<&Traced>, error: ServeError) -> Reply {
+        let (tracker, scope) = RequestTracker::begin(&self.0, caller, traced);
+        let reply = Reply::Error(error);
+        tracker.end(caller.label, &reply, &scope.stages);
+        reply
     }
 
     /// Like [`Self::answer`], with a boxed future, so that the callers in other crates do not compile every handler again.
@@ -326,9 +360,10 @@ impl Serve {
         }
     }
 
-    async fn catch_up(&self, caller: &Caller<'_>, sender_layout: Option<u64>) -> Result<(), ServeError> {
-        if let (Identity::Node(name), Some(version)) = (caller.identity, sender_layout) {
-            return self.0.rebalancer.learn_from(ClusterHash::node_id(name), version, caller.deadline).await;
+    async fn catch_up(&self, caller: &Caller<'_>, traced: &Traced) -> Result<(), ServeError> {
+        if let (Identity::Node(name), Some(version)) = (caller.identity, traced.layout) {
+            let deadline = caller.with_deadline_for(&traced.request).deadline;
+            return self.0.rebalancer.learn_from(ClusterHash::node_id(name), version, deadline).await;
         }
         self.0.client_gate.pass().await;
         Ok(())
@@ -341,8 +376,8 @@ impl Serve {
         }
     }
 
-    /// Makes the checks that keep a request from occupying the admission queue, and charges the rate limits.
-    fn check_before_admission(&self, caller: &Caller<'_>, traced: &Traced) -> Result<Option<Receipt>, ServeError> {
+    /// Checks that this node currently serves the sender of a request.
+    fn check_sender(&self, caller: &Caller<'_>, traced: &Traced) -> Result<(), ServeError> {
         self.check_sender_layout(traced)?;
         if let (Identity::Node(name), Some(_)) = (caller.identity, caller.peer) {
             self.0.peers.check_sender(name, caller.sent.unwrap_or(caller.arrived), &traced.request)?;
@@ -351,50 +386,38 @@ impl Serve {
         if !matches!(caller.identity, Identity::Node(_)) {
             self.0.exclusion.check(traced.request.properties().kind)?;
         }
-        self.check_rate_limits(caller, &traced.request)
+        Ok(())
     }
 
-    /// Waits for admission, checks the caller's permissions and serves the request.
-    async fn admit(
+    /// Waits until the node has capacity for an admitted request, serves it, and records it in the audit log.
+    async fn run(
         &self,
         caller: Caller<'_>,
         request: Request,
-        receipt: Option<Receipt>,
+        admitted: &mut AdmittedRequest,
         scope: RequestScope<'_>,
     ) -> Result<Reply, ServeError> {
-        let core = &self.0;
         let properties = request.properties();
-        let _admitted = match properties.cost {
-            0 => None,
-            work => Some(self.admission(&caller).enter(work, caller.bytes, scope.deadline).await?),
-        };
+        let mut checked = Ok(());
+        if properties.cost > 0 {
+            let admission = self.admission(&caller);
+            admitted.permit = admission.try_enter(properties.cost, caller.bytes);
+            if admitted.permit.is_none() {
+                admitted.permit = Some(admission.enter(properties.cost, caller.bytes, scope.deadline).await?);
+                // This is the only check of the caller whose result can change in the queue.
+                checked = self.check_caller(&caller, request.starts_write(), scope.deadline);
+            }
+        }
 
         let action = Action::of(caller.identity, properties.callers, &request);
-        let reply = match self.check_after_admission(&caller, &request, scope.deadline) {
+        let reply = match checked {
             Ok(()) => self.reply(caller, request, scope).await,
             Err(error) => Err(error),
         };
         if let Some(action) = action {
-            core.audit.record_reply(caller.identity, caller.label, action, &reply);
-        }
-        if let (Some(receipt), Ok(reply)) = (receipt, &reply) {
-            receipt.charge_reply(reply);
+            self.0.audit.record_reply(caller.identity, caller.label, action, &reply);
         }
         reply
-    }
-
-    /// Checks that a request is still wanted, and that the caller may send it.
-    fn check_after_admission(
-        &self,
-        caller: &Caller<'_>,
-        request: &Request,
-        deadline: Instant,
-    ) -> Result<(), ServeError> {
-        self.check_caller(caller, request.starts_write(), deadline)?;
-        match request {
-            Request::Submit(submission) if caller.peer.is_none() => rights::check_command(caller.identity, submission),
-            request => rights::check(&self.0, caller.identity, request),
-        }
     }
 
     /// Checks that the caller still waits for the response, and is still trusted.
