@@ -381,7 +381,9 @@ impl Index {
     pub(super) fn compact_step(&mut self) -> bool {
         let Some(wall_ms) = self.compaction_time() else { return true };
         let mut cursor = std::mem::take(&mut self.compaction);
-        for (bucket, key) in self.keys_where(&mut cursor, STEP_ROWS, |row| is_dead(row.header, wall_ms)) {
+        for (bucket, key) in
+            self.keys_where(&mut cursor, STEP_ROWS, |row| is_worth_compacting(row) && is_dead(row.header, wall_ms))
+        {
             if let Some((table, location)) = table_index(&self.buckets, bucket).zip(self.location(bucket, &key)) {
                 self.update_table(table, |table| {
                     table.insert(Row { key: &key, location: &location.encode(), header: DEAD })
@@ -630,6 +632,12 @@ fn is_valueless(header: &[u8], location: &Location) -> bool {
     header.len() == location.bytes() && record::lifetime(header).is_some_and(|lifetime| lifetime.value_bytes == 0)
 }
 
+/// Checks whether a row's header is large enough for compaction to drop it. A page that shrinks may be copied, and the
+/// allocator can take seconds to reuse the old copy. For a small saving, that would only raise the peak of memory.
+fn is_worth_compacting(row: Row<'_>) -> bool {
+    row.header.len() * 8 >= row.key.len()
+}
+
 /// Checks whether a header belongs to a record that is deleted or has expired by `wall_ms`.
 fn is_dead(header: &[u8], wall_ms: u64) -> bool {
     record::lifetime(header).is_some_and(|lifetime| !lifetime.is_live(wall_ms))
@@ -695,6 +703,12 @@ mod tests {
             index.page(&range).0.len()
         };
         assert_eq!([listed(499), listed(500)], [1, 0]);
+    }
+
+    #[test]
+    fn long_key_keeps_its_header() {
+        let row = |key| Row { key, location: &[0; 20], header: &[0; 48] };
+        assert!(is_worth_compacting(row(&[0; 100])) && !is_worth_compacting(row(&[0; 2_000])));
     }
 
     #[test]
