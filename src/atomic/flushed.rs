@@ -11,12 +11,14 @@ use dynamomini_wire::atomic::{Outcome, Output};
 use dynamomini_wire::blob;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::error::ServeError;
-use dynamomini_wire::rpc::{KeyRead, ScanCursor, ScanReply};
+use dynamomini_wire::rpc::{KeyRead, ScanCursor, ScanReply, ScanRequest};
 
 use crate::draft::DraftState;
 
 /// The size of the live keys up to which the sequencer lists them for a scan. More keys would leave few buckets empty.
 const LISTED_BYTES_MAX: usize = 64 * 1024;
+/// The minimum number of keys that a scan reads for a page while most of them may be deleted.
+const READ_KEYS_MIN: u32 = 256;
 
 /// The keys that a `FLUSHDB` has deleted, but whose records may still exist.
 #[derive(Debug)]
@@ -38,6 +40,11 @@ impl Flushed {
 
     pub(super) fn includes(&self, found: &KeyRead) -> bool {
         self.number.is_some_and(|number| found.context.context.count(Actor::ATOMIC) < number)
+    }
+
+    /// Returns the number of keys that a scan must read for a page, because the replicas still list the deleted keys.
+    pub fn keys_to_read(&self, scan: &ScanRequest) -> u32 {
+        if self.is_empty() || !scan.keys_only { scan.limit } else { scan.limit.max(READ_KEYS_MIN) }
     }
 
     /// Removes these keys from a page of a scan, and moves its cursor past the buckets that have no other keys.

@@ -30,8 +30,8 @@ use dynamomini_wire::layout::LayoutRequest;
 use dynamomini_wire::normalize::{ClientWrite, Normalized};
 use dynamomini_wire::properties::{Callers, RequestKind};
 use dynamomini_wire::rpc::{
-    CountReply, CountRequest, Fetched, PageRequest, PartitionCountsRequest, Reply, Request, ScanRequest, StorageKeyRef,
-    Traced,
+    CountReply, CountRequest, Fetched, PageRequest, PartitionCountsRequest, Reply, Request, ScanCursor, ScanRequest,
+    StorageKeyRef, Traced,
 };
 use dynamomini_wire::script::ScriptRequest;
 use futures_util::FutureExt;
@@ -599,13 +599,26 @@ impl Serve {
             scan.r = None;
             flushed = Some(self.0.atomic.prepare_scan(&namespace, scope.deadline).await?);
         }
-        let span = tracing::debug_span!("coordinate_scan", limit = scan.limit);
+        let limit = scan.limit;
+        if let Some(flushed) = &flushed {
+            scan.limit = flushed.keys_to_read(&scan);
+        }
+        let span = tracing::debug_span!("coordinate_scan", limit);
         let coordinator = &self.0.coordinator;
         let mut page = dynamomini_coordinator::scan(coordinator, scan, coordinator.env.wall_ms(), &|_| false, scope)
             .instrument(span)
             .await?;
         if let Some(flushed) = flushed {
             flushed.remove_from(&mut page);
+            // More keys may remain than the client has requested.
+            let kept = (limit as usize).max(1);
+            if page.items.len() > kept {
+                page.items.truncate(kept);
+                let last = page.items[kept - 1].0.clone();
+                let location =
+                    coordinator.locator.locate(dynamomini_coordinator::keyspace(&self.0.view(), &namespace)?, &last);
+                page.next = Some(ScanCursor { bucket: location.storage_key.bucket, after: Some(last) });
+            }
         }
         if is_atomic && page.next.is_none() {
             // The scan must not appear complete if a restore has begun to delete keys meanwhile.

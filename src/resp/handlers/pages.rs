@@ -15,6 +15,8 @@ use crate::scope::CommandScope;
 /// The number of keys that a page requests beyond those that are wanted, in order to reach the end of their bucket. The
 /// next call reads these keys again, together with all dead keys between them.
 const READ_AHEAD: usize = 4;
+/// The size of a further page, as a multiple of the keys that were found beyond those that are wanted.
+const PAGE_GROWTH: usize = 3;
 
 /// The number of keys below which a sample is too small to be cut short by a slow scan.
 pub(super) const SAMPLE_MIN: usize = 1_000;
@@ -148,7 +150,7 @@ impl<'a> Pages<'a> {
             found.charge()?;
             let limit = match found.keys.len().checked_sub(min_keys) {
                 None => (min_keys - found.keys.len()).saturating_add(READ_AHEAD),
-                Some(excess) => excess.max(1).saturating_mul(READ_AHEAD),
+                Some(excess) => excess.saturating_mul(PAGE_GROWTH).max(READ_AHEAD),
             };
             let limit = limit.min(limits::SCAN_PAGE_MAX);
             let Some(page) = self.next(limit).await? else { break };
