@@ -29,6 +29,7 @@ pub(super) async fn run(base: NodeHandles) {
 
         let mut pacer = Pacer::default();
         for (keyspace, partition) in summaries.due(base.env.wall_ms()) {
+            pacer.is_urgent = summaries.is_urgent(&keyspace, partition, base.env.wall_ms());
             // A quota is not enforced until all owned partitions have been counted, so those walks do not sleep.
             let pacer = Some(&mut pacer).filter(|_| !summaries.is_first_count_pending(&keyspace));
             let walked = base.replica.summarize(partition, Some(&keyspace), pacer, &mut |_, _| {}).await;

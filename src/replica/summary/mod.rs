@@ -332,6 +332,11 @@ impl Summaries {
         due
     }
 
+    /// Checks whether a summary that is due must be rebuilt quickly, because its readers would soon miss expiries.
+    pub fn is_urgent(&self, name: &Keyspace, partition: PartitionId, wall_ms: u64) -> bool {
+        self.state.lock().summary(partition, name).is_none_or(|summary| summary.is_renewal_urgent(wall_ms))
+    }
+
     /// Subtracts the keys that have expired by `wall_ms`, and queues them for the jobs that strip and delete them.
     pub fn advance(&self, wall_ms: u64) {
         self.state.lock().advance(wall_ms);

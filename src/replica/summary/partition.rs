@@ -27,6 +27,8 @@ const EXPIRY_BYTES: usize = 112;
 const QUOTA_LISTED_MS: u64 = 60_000;
 /// The time that a walk has to renew a list before the list is used up.
 const WALK_LEAD_MS: u64 = 30_000;
+/// The time before the end of a list from which its renewal is urgent.
+const URGENT_LEAD_MS: u64 = 25_000;
 /// The time after which an inexact summary is rebuilt again.
 const RETRY_MS: u64 = 5_000;
 
@@ -313,6 +315,11 @@ impl Summary {
     /// Returns the live keys as of the last [`Self::advance`].
     pub(super) fn usage(&self) -> NamespaceUsage {
         NamespaceUsage::new(self.live.keys, self.live.bytes)
+    }
+
+    /// Checks whether the list is about to be used up, after which the summary would count expired keys.
+    pub(super) fn is_renewal_urgent(&self, wall_ms: u64) -> bool {
+        self.listed.end <= wall_ms.saturating_add(URGENT_LEAD_MS)
     }
 
     /// Returns the times at which the summary needs no walk to stay current.

@@ -201,6 +201,7 @@ fn full_list_is_renewed_before_it_is_used_up() {
         reported.extend(store.summaries.take_keys_to_delete(&store.keyspace, wall_ms, usize::MAX));
         assert_eq!(reported.len(), expired, "at {wall_ms}");
     }
+    assert!(!store.summaries.is_urgent(&store.keyspace, store.partition, 150_000));
     assert!((2..=6).contains(&walks), "{walks} walks");
 }
 
@@ -228,6 +229,7 @@ fn small_expiring_keys_are_not_listed_without_a_reader() {
     assert!(!store.summaries.state.lock().has_expiries());
     assert_eq!(store.live_keys(4_999).map(|totals| totals.keys), Some(1));
     assert_eq!(store.live_keys(5_000), None);
+    assert!(store.summaries.is_urgent(&store.keyspace, store.partition, 0));
 }
 
 #[test]

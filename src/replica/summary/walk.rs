@@ -35,9 +35,10 @@ const SLEEP_FACTOR: u32 = 9;
 /// The longest sleep. If the process is suspended while it reads a page, the suspension counts as work.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
-/// Limits a series of walks to a tenth of a core.
+/// Limits a series of walks to a tenth of a core, or to half of a core while they are urgent.
 #[derive(Debug, Default)]
 pub struct Pacer {
+    pub is_urgent: bool,
     /// The time spent working since the last sleep.
     worked: Duration,
 }
@@ -46,7 +47,8 @@ impl Pacer {
     async fn throttle(&mut self, worked: Duration) {
         self.worked += worked;
         if self.worked >= WORK_SLICE {
-            pause((std::mem::take(&mut self.worked) * SLEEP_FACTOR).min(SLEEP_MAX)).await;
+            let factor = if self.is_urgent { 1 } else { SLEEP_FACTOR };
+            pause((std::mem::take(&mut self.worked) * factor).min(SLEEP_MAX)).await;
         } else {
             tokio::task::yield_now().await;
         }
