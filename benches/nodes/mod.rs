@@ -32,7 +32,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Link settings with a single lane (QUIC stream) per connection. Under a profiler, loopback looks like a high-latency
 /// path, for which the default settings would open several lanes.
-pub(crate) const LINKS: LinkSettings = LinkSettings {
+const LINKS: LinkSettings = LinkSettings {
     lanes: 1,
     connect_timeout: Duration::from_secs(3),
     backoff_min: Duration::from_millis(50),

@@ -323,7 +323,7 @@ impl SimTask {
             return self.task.as_mut().poll(cx);
         }
         let mut poll = Poll::Pending;
-        let used = allocation_counter::measure(|| poll = self.task.as_mut().poll(cx));
+        let used = allocation_counter::measure(|| poll = poll_counted(&mut self.task, cx));
         if let Some(cost) = self.cost.lock().unwrap().as_mut() {
             cost.allocations += used.count_total;
             cost.peak_bytes = cost.peak_bytes.max(used.bytes_max.saturating_add_signed(cost.heap_bytes));
@@ -331,6 +331,13 @@ impl SimTask {
         }
         poll
     }
+}
+
+/// Polls a task whose cost is being counted. The benchmark `work` looks for this function in its profiles.
+#[inline(never)]
+fn poll_counted(task: &mut BoxTask, cx: &mut Context<'_>) -> Poll<()> {
+    // A tail call would remove this function from the stack.
+    std::hint::black_box(task.as_mut().poll(cx))
 }
 
 impl Future for SimTask {
