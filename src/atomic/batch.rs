@@ -845,11 +845,7 @@ impl BatchRunner {
 
 /// Checks whether a transaction has a command that may run for a long time.
 fn has_script(environment: &Environment, transaction: &Transaction) -> bool {
-    let encoded: &[u8] = match transaction {
-        Transaction::Commands { encoded, .. } => encoded,
-        Transaction::KeyCommand(_, command) => &command.encoded,
-        _ => return false,
-    };
+    let Some(encoded) = transaction.commands() else { return false };
     environment.interpreter.as_ref().is_some_and(|interpreter| interpreter.is_expensive(encoded))
 }
 

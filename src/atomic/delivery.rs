@@ -345,11 +345,14 @@ impl Delivery {
         &self,
         view: &ClusterView,
         node: NodeId,
-        bundle: Bundle,
+        mut bundle: Bundle,
         deadline: Instant,
     ) -> Result<BundleReply, ServeError> {
         let coordinator = &self.coordinator;
         debug_assert_ne!(node, coordinator.id, "a node does not send messages to itself");
+        for commands in bundle.transactions.iter_mut().filter_map(|(transaction, _)| transaction.commands_mut()) {
+            coordinator.abbreviate(commands, node);
+        }
         let options = CallOptions { trace: trace_id(&bundle), deadline, layout: Some(view.version()) };
         match coordinator.peers.request(node, rpc::Request::Bundle(bundle), options).await {
             Ok(Reply::Bundle(reply)) => Ok(charge_reply(&coordinator.reply_memory, reply)),

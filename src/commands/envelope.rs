@@ -10,6 +10,8 @@
 //!
 //! A series of pipelined commands has the layout of a transaction, and its reply is a [`SeriesReply`]. Like any
 //! envelope, it gets a RESP error and has no effect if the owner does not know its header.
+//!
+//! An [abbreviation](crate::abbreviation) is a [`Header`] followed by the list of the [`Part`]s of another envelope.
 
 use std::borrow::Cow;
 
@@ -18,6 +20,7 @@ use dynamomini_model::permission::Permission;
 use dynamomini_wire::blob;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::pubsub::Message;
+use dynamomini_wire::script::ScriptId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -67,6 +70,16 @@ enum Header {
         is_expensive: bool,
     },
     Series(Caller),
+    /// Release 0.4.0 does not know this header.
+    Abbreviated,
+}
+
+/// A range of the bytes of an abbreviated envelope.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Part {
+    Literal(Blob),
+    /// The source of the script with this ID.
+    Script(ScriptId),
 }
 
 /// The decoded contents of an envelope.
@@ -260,6 +273,17 @@ pub(crate) fn decode_atomic<T: DeserializeOwned>(encoded: &Bytes) -> Option<T> {
     Some(message)
 }
 
+/// Encodes an abbreviation.
+pub(crate) fn encode_abbreviated(parts: &[Part]) -> Bytes {
+    blob::encode(&(Header::Abbreviated, parts)).0
+}
+
+/// Decodes an abbreviation. Returns `None` for any other envelope.
+pub(crate) fn decode_abbreviated(encoded: &Bytes) -> Option<Vec<Part>> {
+    let (Header::Abbreviated, parts) = postcard::take_from_bytes(encoded).ok()? else { return None };
+    blob::decode(&encoded.slice_ref(parts)).ok()
+}
+
 /// Returns the name of the command in an envelope, if the envelope holds a single command.
 pub(super) fn command_name(encoded: &[u8]) -> Option<&[u8]> {
     let (Header::V1(_), arguments) = postcard::take_from_bytes(encoded).ok()? else { return None };
@@ -274,7 +298,7 @@ pub(crate) fn is_expensive(encoded: &[u8]) -> bool {
         // The list of commands starts with its length.
         Ok((Header::Transaction(_), commands)) => postcard::take_from_bytes::<usize>(commands)
             .is_ok_and(|(count, _)| count > limits::REDIS_TRANSACTION_INLINE_MAX),
-        Ok((Header::V1(_) | Header::Series(_), _)) | Err(_) => false,
+        Ok((Header::V1(_) | Header::Series(_) | Header::Abbreviated, _)) | Err(_) => false,
     }
 }
 
@@ -282,7 +306,7 @@ pub(crate) fn is_expensive(encoded: &[u8]) -> bool {
 pub(crate) fn decode(encoded: &Bytes) -> Option<(Caller, Payload)> {
     match blob::decode_prefix(encoded).ok()? {
         (Header::V1(caller), rest) => Some((caller, Payload::Command(decode_args(rest)?))),
-        (Header::Atomic { .. }, _) => None,
+        (Header::Atomic { .. } | Header::Abbreviated, _) => None,
         (Header::Scripted(caller), rest) => Some((caller, Payload::Scripted(blob::decode(&rest).ok()?))),
         (Header::Transaction(caller), rest) => Some((caller, Payload::Transaction(decode_commands(&rest)?))),
         (Header::Series(caller), rest) => Some((caller, Payload::Series(decode_commands(&rest)?))),

@@ -8,7 +8,7 @@ use dynamomini_model::permission::Permission;
 use dynamomini_wire::blob;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::command::{Effect, Inputs, Interpreter, KeyChange, TransactionInputs};
-use dynamomini_wire::script::ScriptRequest;
+use dynamomini_wire::script::{ScriptId, ScriptRequest};
 
 use crate::args::Args;
 use crate::command::{Flag, KeyAccess};
@@ -22,7 +22,7 @@ use crate::storage::{AllKeys, OneKey, Storage};
 use crate::table::UNSUPPORTED;
 use crate::types::streams;
 use crate::update::UpdateContext;
-use crate::{envelope, limits, series, table, transaction};
+use crate::{abbreviation, envelope, limits, series, table, transaction};
 
 /// The [`Interpreter`] for Redis commands.
 pub struct CommandInterpreter {
@@ -115,6 +115,18 @@ impl Interpreter for CommandInterpreter {
 
     fn serve_script(&self, request: ScriptRequest) -> Option<Bytes> {
         self.runtime.serve_cache(request)
+    }
+
+    fn abbreviate(&self, command: &Bytes) -> Option<Bytes> {
+        abbreviation::abbreviate(command, |source| self.runtime.id_if_reused(source))
+    }
+
+    fn omitted_scripts(&self, command: &Bytes) -> Vec<ScriptId> {
+        abbreviation::omitted_scripts(command)
+    }
+
+    fn expand(&self, command: &Bytes, sources: &[Bytes]) -> Option<Bytes> {
+        abbreviation::expand(command, sources)
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use dynamomini_wire::rpc::check_key;
-use dynamomini_wire::script::ScriptRequest;
+use dynamomini_wire::script::{ScriptId, ScriptRequest};
 
 use crate::args::integer;
 use crate::limits;
@@ -45,6 +45,9 @@ pub trait ScriptRuntime: Send + Sync {
 
     /// Serves another node's request to the script cache.
     fn serve_cache(&self, request: ScriptRequest) -> Option<Bytes>;
+
+    /// Returns the ID of a script if it is cached and has been used again since it was added.
+    fn id_if_reused(&self, source: &[u8]) -> Option<ScriptId>;
 }
 
 /// One of the four commands that run a script.

@@ -16,7 +16,7 @@ use dynamomini_model::permission::Permission;
 use dynamomini_wire::blob;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::command::{Interpreter, KeyPage, LiveValue, Store, TransactionInputs};
-use dynamomini_wire::script::ScriptRequest;
+use dynamomini_wire::script::{ScriptId, ScriptRequest};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -37,6 +37,10 @@ const NOW_MS: u64 = 1_000_000;
 struct FixedRuntime;
 
 impl ScriptRuntime for FixedRuntime {
+    fn id_if_reused(&self, _: &[u8]) -> Option<ScriptId> {
+        None
+    }
+
     fn limits(&self, _: bool) -> ScriptLimits {
         ScriptLimits { memory: 1 << 20, timeout: Duration::from_secs(60) }
     }

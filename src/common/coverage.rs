@@ -72,6 +72,8 @@ branches! {
     ForgottenPromisesInherited,
     /// Pipelined commands that shared a proposal failed for lack of a quorum or of time.
     SeriesFailed,
+    /// A node received the ID of a script that it had not cached, and fetched the source from the sender.
+    OmittedScriptFetched,
 
     // Writes and hints
     /// A write went to a fallback node instead of an owner.

@@ -5,6 +5,7 @@
 //! and `admission` to the `coordinator` and `atomic` crates. `status`, `metrics` and `examine` report on the node, and
 //! `admin` serves those reports over HTTP. This crate reads no configuration files and prints nothing.
 
+mod abbreviation;
 mod activity;
 #[cfg(feature = "admin")]
 pub mod admin;

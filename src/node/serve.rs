@@ -11,6 +11,7 @@ use dynamomini_common::{coverage, limits};
 use dynamomini_coordinator::scope::{OwnedScope, RequestScope, Respond, StageTimings};
 use dynamomini_coordinator::{ClientPut, consensus, direct_get, find_duplicates, key_pages, live_page, pass_on};
 use dynamomini_gossip::members::gossip;
+use dynamomini_gossip::members::peers::CallOptions;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::{Namespace, TraceId};
@@ -45,7 +46,7 @@ use crate::core::Core;
 use crate::examine::ExplainGuard;
 use crate::rate_limit::{Receipt, Usage};
 use crate::request::{Caller, RequestTracker};
-use crate::{backup, catalog, conversion, examine, merge, rights, status, tasks, watch};
+use crate::{abbreviation, backup, catalog, conversion, examine, merge, rights, status, tasks, watch};
 
 /// The size up to which a reply is not charged to the node's memory.
 const UNRESERVED_REPLY_MAX: usize = 32 * 1024;
@@ -162,7 +163,7 @@ impl Serve {
     ) -> Option<(AdmittedRequest, Result<OwnedScope, ServeError>)> {
         let request = &traced.request;
         let is_coordinated = matches!(request, Request::Get(_) | Request::Submit(_)) || request.as_write().is_some();
-        if !is_coordinated || self.may_be_outdated(&caller, traced) {
+        if !is_coordinated || self.may_be_outdated(&caller, traced) || abbreviation::is_abbreviated(&self.0, request) {
             return None;
         }
         let permit = self.admission(&caller).try_enter(request.properties().cost, caller.bytes)?;
@@ -277,10 +278,10 @@ impl Serve {
     }
 
     /// Serves a request, or returns an error if it could not be decoded.
-    async fn answer(&self, caller: Caller<'_>, decoded: Result<Traced, postcard::Error>) -> Reply {
+    async fn answer(&self, mut caller: Caller<'_>, decoded: Result<Traced, postcard::Error>) -> Reply {
         let core = &self.0;
         let (decoded, is_explained) = examine::unwrap_explain(caller.identity, decoded);
-        let traced = match decoded {
+        let mut traced = match decoded {
             Ok(traced) => traced,
             Err(error) => {
                 let text = format!("failed to decode the request: {error}; the sender may run a newer release");
@@ -293,6 +294,16 @@ impl Serve {
             && let Err(error) = Box::pin(self.catch_up(&caller, &traced)).await
         {
             return self.reject(&caller, Some(&traced), error);
+        }
+        if let Identity::Node(name) = caller.identity
+            && abbreviation::is_abbreviated(core, &traced.request)
+        {
+            let sender = ClusterHash::node_id(name);
+            let options = CallOptions { trace: traced.trace, deadline: caller.deadline, layout: None };
+            match Box::pin(abbreviation::expand(core, &mut traced.request, sender, options)).await {
+                Ok(source_bytes) => caller.bytes += source_bytes,
+                Err(error) => return self.reject(&caller, Some(&traced), error),
+            }
         }
 
         let explain_guard = is_explained.then(|| ExplainGuard::begin(core, traced.trace, caller.arrived));

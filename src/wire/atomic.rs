@@ -225,6 +225,22 @@ pub enum Transaction {
 }
 
 impl Transaction {
+    /// Returns the encoded commands, if the transaction runs through the interpreter.
+    pub fn commands(&self) -> Option<&Blob> {
+        match self {
+            Self::Commands { encoded, .. } | Self::KeyCommand(_, KeyCommand { encoded, .. }) => Some(encoded),
+            _ => None,
+        }
+    }
+
+    /// Like [`Self::commands`], for changing them.
+    pub fn commands_mut(&mut self) -> Option<&mut Blob> {
+        match self {
+            Self::Commands { encoded, .. } | Self::KeyCommand(_, KeyCommand { encoded, .. }) => Some(encoded),
+            _ => None,
+        }
+    }
+
     /// Checks whether running the transaction twice could have another effect than running it once.
     pub fn may_write(&self) -> bool {
         match self {

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::blob::Blob;
 use crate::data::KeyContext;
 use crate::pubsub::Message;
-use crate::script::ScriptRequest;
+use crate::script::{ScriptId, ScriptRequest};
 
 /// The live value of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -237,6 +237,23 @@ pub trait Interpreter: Send + Sync {
     /// Serves another node's request to the script cache. If the request asks for a script and the script is cached,
     /// returns its source code.
     fn serve_script(&self, request: ScriptRequest) -> Option<Bytes>;
+
+    /// Returns a form of a command in which IDs replace its large, cached scripts, or `None` if it has no such scripts.
+    /// The receiver must [expand](Self::expand) that form before it uses the command.
+    fn abbreviate(&self, _command: &Bytes) -> Option<Bytes> {
+        None
+    }
+
+    /// Returns the IDs of the scripts that [`Self::abbreviate`] has replaced in a command.
+    fn omitted_scripts(&self, _command: &Bytes) -> Vec<ScriptId> {
+        Vec::new()
+    }
+
+    /// Restores a command, given the source of each of its [omitted scripts](Self::omitted_scripts). Returns `None` if
+    /// the command is not abbreviated.
+    fn expand(&self, _command: &Bytes, _sources: &[Bytes]) -> Option<Bytes> {
+        None
+    }
 }
 
 /// A precondition for a command, used for the Redis `WATCH` command. It holds if the key has neither been written nor

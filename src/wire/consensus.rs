@@ -190,6 +190,12 @@ impl Submission {
         let first = if let Operation::Command(command) = &self.operation { Some(command) } else { None };
         first.into_iter().chain(self.forwarded.iter().flat_map(|forwarded| &forwarded.more))
     }
+
+    /// Like [`Self::commands`], for changing them.
+    pub fn commands_mut(&mut self) -> impl Iterator<Item = &mut KeyCommand> {
+        let first = if let Operation::Command(command) = &mut self.operation { Some(command) } else { None };
+        first.into_iter().chain(self.forwarded.iter_mut().flat_map(|forwarded| &mut forwarded.more))
+    }
 }
 
 /// The part of a submission that lets its sender repeat it.

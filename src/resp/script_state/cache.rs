@@ -29,6 +29,8 @@ pub(crate) struct Cache {
 #[derive(Debug, Default)]
 struct Contents {
     entries: BTreeMap<ScriptId, Entry>,
+    /// The ID of each entry's source. Comparing sources is much cheaper than computing a SHA-1.
+    ids: BTreeMap<Bytes, ScriptId>,
     bytes: usize,
     /// A logical clock that advances on every access. It provides the `last_used` values for LRU eviction.
     clock: u64,
@@ -39,6 +41,7 @@ struct Entry {
     source: Bytes,
     origin: Origin,
     last_used: u64,
+    is_reused: bool,
 }
 
 impl Cache {
@@ -50,9 +53,17 @@ impl Cache {
         self.contents.lock().touch(id).map(|entry| entry.source.clone())
     }
 
+    /// Returns the ID of a script if it has been used again since it was added. Other nodes are then likely to need it
+    /// again too.
+    pub(crate) fn id_if_reused(&self, source: &[u8]) -> Option<ScriptId> {
+        let contents = self.contents.lock();
+        contents.ids.get(source).copied().filter(|id| contents.entries.get(id).is_some_and(|entry| entry.is_reused))
+    }
+
     /// Adds a script of at most [`limits::SCRIPT_SOURCE_MAX`] bytes, and returns its ID.
     pub(crate) fn insert(&self, source: &[u8], origin: Origin) -> ScriptId {
-        let id = sha1(source);
+        let known = self.contents.lock().ids.get(source).copied();
+        let id = known.unwrap_or_else(|| sha1(source));
         let mut contents = self.contents.lock();
         if let Some(entry) = contents.touch(&id) {
             entry.origin = entry.origin.max(origin);
@@ -67,7 +78,9 @@ impl Cache {
             contents.remove(&oldest);
         }
         // The source is copied, because it may be a slice of a large network buffer.
-        let entry = Entry { source: Bytes::copy_from_slice(source), origin, last_used: contents.clock };
+        let entry =
+            Entry { source: Bytes::copy_from_slice(source), origin, last_used: contents.clock, is_reused: false };
+        contents.ids.insert(entry.source.clone(), id);
         contents.bytes += source.len();
         self.headroom.take(source.len(), contents.bytes);
         contents.entries.insert(id, entry);
@@ -94,11 +107,15 @@ impl Contents {
         self.clock += 1;
         let entry = self.entries.get_mut(id)?;
         entry.last_used = self.clock;
+        entry.is_reused = true;
         Some(entry)
     }
 
     fn remove(&mut self, id: &ScriptId) {
-        self.bytes -= self.entries.remove(id).map_or(0, |entry| entry.source.len());
+        if let Some(entry) = self.entries.remove(id) {
+            self.ids.remove(&entry.source);
+            self.bytes -= entry.source.len();
+        }
     }
 }
 
@@ -117,6 +134,17 @@ mod tests {
         }
         assert_eq!(cache.count(), limits::SCRIPT_CACHE_COUNT_MAX);
         assert!(cache.get(&loaded).is_some() && cache.get(&unused).is_none());
+    }
+
+    #[test]
+    fn only_reused_scripts_have_an_id() {
+        let cache = Cache::new(Arc::default());
+        let id = cache.insert(b"script", Origin::Eval);
+        assert_eq!(cache.id_if_reused(b"script"), None);
+        cache.insert(b"script", Origin::Eval);
+        assert_eq!(cache.id_if_reused(b"script"), Some(id));
+        cache.remove(b"script");
+        assert_eq!(cache.id_if_reused(b"script"), None);
     }
 
     #[test]

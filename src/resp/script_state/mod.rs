@@ -17,7 +17,7 @@ use dynamomini_common::env::Env;
 use dynamomini_common::headroom::Headroom;
 use dynamomini_common::log_limiter::LogLimiter;
 use dynamomini_node::{LocalClient, RedisLimitations};
-use dynamomini_wire::script::ScriptRequest;
+use dynamomini_wire::script::{ScriptId, ScriptRequest};
 use parking_lot::Mutex;
 
 use crate::script_state::cache::Cache;
@@ -141,6 +141,10 @@ impl ScriptRuntime for ScriptState {
         let subject = format!("{} inside a script", limitation::command_name(name));
         // This node does not know which client has sent the script.
         self.limitations.record(&subject, "a script".to_owned(), limitation::SCRIPT_COMMAND);
+    }
+
+    fn id_if_reused(&self, source: &[u8]) -> Option<ScriptId> {
+        self.cache.id_if_reused(source)
     }
 
     fn serve_cache(&self, request: ScriptRequest) -> Option<Bytes> {

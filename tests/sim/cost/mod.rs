@@ -6,6 +6,7 @@
 mod case;
 mod fixture;
 mod measure;
+mod scripts;
 
 use std::collections::BTreeMap;
 

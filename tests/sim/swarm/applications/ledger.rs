@@ -153,7 +153,10 @@ impl Ledger {
                 // An ordinary namespace would run a script up to its first undeclared key.
                 let keys: Vec<String> = (0..if self.converts { KEYS } else { 1 }).map(key_name).collect();
                 let lines: Vec<String> = commands.iter().map(|command| command.replace(' ', ",")).collect();
-                commands = vec![format!("EVAL {SCRIPT} {} {} {}", keys.len(), keys.join(" "), lines.join(" "))];
+                // A long script travels between nodes as its ID.
+                let padding = if steps.len().is_multiple_of(2) { "\t".repeat(512) } else { String::new() };
+                commands =
+                    vec![format!("EVAL {SCRIPT}{padding} {} {} {}", keys.len(), keys.join(" "), lines.join(" "))];
             }
             _ => {
                 let key = rng.random_range(0..KEYS);
