@@ -11,6 +11,7 @@ mod expired;
 mod keyspace;
 mod partition;
 mod record;
+mod table;
 #[cfg(test)]
 mod tests;
 mod walk;
@@ -42,6 +43,7 @@ use crate::limits;
 use crate::summary::expired::ExpiredKeys;
 use crate::summary::keyspace::KeyspaceState;
 use crate::summary::partition::{Counting, ExpiryWork, Summary};
+use crate::summary::table::SummaryTable;
 use crate::summary::walk::Rebuild;
 
 /// The memory of the queues of keys to delete, for all watched keyspaces together.
@@ -66,7 +68,7 @@ struct State {
     /// The catalog that `keyspaces` is based on.
     catalog: Arc<Catalog>,
     keyspaces: BTreeMap<Keyspace, KeyspaceState>,
-    summaries: BTreeMap<PartitionId, BTreeMap<Keyspace, Summary>>,
+    summaries: SummaryTable,
     /// The partitions that were walked as a whole. A keyspace without a summary has no records in them.
     surveyed: BTreeSet<PartitionId>,
     /// The summaries that have listed expiries, by the time at which they must be advanced.
@@ -98,7 +100,7 @@ impl Summaries {
             partitions,
             catalog,
             keyspaces: BTreeMap::new(),
-            summaries: BTreeMap::new(),
+            summaries: SummaryTable::default(),
             surveyed: BTreeSet::new(),
             schedule: BTreeSet::new(),
             to_strip: ExpiredKeys::new(limits::STRIP_QUEUE_BYTES_MAX),
@@ -134,9 +136,7 @@ impl Summaries {
 
         if !previous.is_empty() {
             state.schedule.retain(|(_, _, name)| !previous.contains_key(name));
-            for summaries in state.summaries.values_mut() {
-                summaries.retain(|name, _| !previous.contains_key(name));
-            }
+            state.summaries.retain_keyspaces(|name| !previous.contains_key(name));
         }
         if may_lack_records {
             state.surveyed.clear();
@@ -144,9 +144,7 @@ impl Summaries {
         }
         for name in changed {
             state.require_walks(name);
-            for summary in state.summaries.values_mut().filter_map(|summaries| summaries.get_mut(name)) {
-                summary.is_exact = false;
-            }
+            state.summaries.invalidate_keyspace(name);
         }
         if std::mem::replace(&mut state.partitions, view.partitions()) != view.partitions() {
             state.reset();
@@ -207,14 +205,14 @@ impl Summaries {
     /// Checks whether every keyspace of a partition has an exact summary or no records.
     pub fn is_surveyed(&self, partition: PartitionId) -> bool {
         let state = self.state.lock();
-        let mut summaries = state.summaries.get(&partition).into_iter().flat_map(BTreeMap::values);
-        state.surveyed.contains(&partition) && summaries.all(|summary| summary.is_exact)
+        let mut summaries = state.summaries.of_partition(partition).iter();
+        state.surveyed.contains(&partition) && summaries.all(|(_, summary)| summary.is_exact)
     }
 
     /// Returns the size of the records of each keyspace in a surveyed partition, including tombstones.
     pub fn stored_sizes(&self, partition: PartitionId) -> Vec<(Keyspace, DataSize)> {
         let state = self.state.lock();
-        let summaries = state.summaries.get(&partition).into_iter().flatten();
+        let summaries = state.summaries.of_partition(partition).iter();
         summaries.map(|(name, summary)| (name.clone(), summary.stored)).collect()
     }
 
@@ -231,7 +229,7 @@ impl Summaries {
         state.enter_epoch(epoch);
         let Some(keyspace) = state.keyspaces.get_mut(name) else { return vec![None; partitions.len()] };
         keyspace.counted_at = Some(Instant::now());
-        let live_keys = |partition: &PartitionId| match state.summary(*partition, name) {
+        let live_keys = |partition: &PartitionId| match state.summaries.get(*partition, name) {
             Some(summary) => summary.live_at(wall_ms),
             None => state.surveyed.contains(partition).then(KeyTotals::default),
         };
@@ -243,7 +241,7 @@ impl Summaries {
     pub(crate) fn set_quotas(&self, mut quotas: BTreeMap<Keyspace, BTreeSet<PartitionId>>) {
         let State { keyspaces, summaries, rebuilds, .. } = &mut *self.state.lock();
         for (name, keyspace) in keyspaces {
-            let usage_of = |partition| Some(summaries.get(&partition)?.get(name)?.usage());
+            let usage_of = |partition| Some(summaries.get(partition, name)?.usage());
             if keyspace.set_quota(quotas.remove(name), |partition| usage_of(partition).unwrap_or_default()) {
                 // A walk in progress has not looked for the keyspace's collections.
                 rebuilds.retain(|_, rebuild| !rebuild.covers(name));
@@ -268,7 +266,7 @@ impl Summaries {
         let mut total = NamespaceUsage::default();
         let Some(quota) = state.keyspaces.get(name).and_then(|keyspace| keyspace.quota.as_ref()) else { return total };
         for partition in partitions.iter().filter(|partition| quota.is_counted(**partition)) {
-            let usage = state.summary(*partition, name).map(Summary::usage).unwrap_or_default();
+            let usage = state.summaries.get(*partition, name).map(Summary::usage).unwrap_or_default();
             total.keys += usage.keys;
             total.bytes += usage.bytes;
         }
@@ -324,7 +322,7 @@ impl Summaries {
         let State { keyspaces, summaries, partitions, .. } = &mut *self.state.lock();
         let mut due = Vec::new();
         for (name, keyspace) in keyspaces.iter_mut().filter(|(_, keyspace)| keyspace.needs_upkeep()) {
-            let summary = |partition| summaries.get(&partition)?.get(name);
+            let summary = |partition| summaries.get(partition, name);
             for partition in keyspace.due(*partitions, summary, wall_ms) {
                 due.push((name.clone(), partition));
             }
@@ -334,7 +332,7 @@ impl Summaries {
 
     /// Checks whether a summary that is due must be rebuilt quickly, because its readers would soon miss expiries.
     pub fn is_urgent(&self, name: &Keyspace, partition: PartitionId, wall_ms: u64) -> bool {
-        self.state.lock().summary(partition, name).is_none_or(|summary| summary.is_renewal_urgent(wall_ms))
+        self.state.lock().summaries.get(partition, name).is_none_or(|summary| summary.is_renewal_urgent(wall_ms))
     }
 
     /// Subtracts the keys that have expired by `wall_ms`, and queues them for the jobs that strip and delete them.
@@ -387,10 +385,6 @@ impl Summaries {
 }
 
 impl State {
-    fn summary(&self, partition: PartitionId, name: &Keyspace) -> Option<&Summary> {
-        self.summaries.get(&partition)?.get(name)
-    }
-
     fn has_expiries(&self) -> bool {
         !self.schedule.is_empty() || !self.to_strip.is_empty()
     }
@@ -409,7 +403,7 @@ impl State {
     }
 
     fn reset(&mut self) {
-        self.summaries.clear();
+        self.summaries = SummaryTable::default();
         self.surveyed.clear();
         self.schedule.clear();
         self.rebuilds.clear();
@@ -420,9 +414,7 @@ impl State {
 
     fn invalidate(&mut self, partition: PartitionId) {
         self.surveyed.remove(&partition);
-        for summary in self.summaries.get_mut(&partition).into_iter().flat_map(BTreeMap::values_mut) {
-            summary.is_exact = false;
-        }
+        self.summaries.invalidate_partition(partition);
         for rebuild in self.rebuilds.values_mut().filter(|rebuild| rebuild.partition == partition) {
             rebuild.is_exact = false;
         }
@@ -449,11 +441,8 @@ impl State {
         wall_ms: u64,
         change: impl FnOnce(&mut Summary) -> T,
     ) -> T {
-        let summaries = self.summaries.entry(partition).or_default();
-        let summary = match summaries.get_mut(name) {
-            Some(summary) => summary,
-            None => summaries.entry(name.clone()).or_insert(Summary::new(wall_ms, self.surveyed.contains(&partition))),
-        };
+        let create = || Summary::new(wall_ms, self.surveyed.contains(&partition));
+        let summary = self.summaries.get_or_insert_with(partition, name, create);
         let old_usage = summary.usage();
         let old_advance = summary.next_advance();
         let result = change(summary);
@@ -470,7 +459,7 @@ impl State {
         }
         if summary.stored.keys == 0 && !summary.has_expiries() && summary.is_exact && self.surveyed.contains(&partition)
         {
-            summaries.remove(name);
+            self.summaries.remove(partition, name);
         }
         result
     }

@@ -231,7 +231,7 @@ impl RebuildGuard<'_> {
         if let Some(name) = &rebuild.keyspace {
             names.insert(name.clone());
         } else {
-            names.extend(state.summaries.get(&partition).into_iter().flat_map(BTreeMap::keys).cloned());
+            names.extend(state.summaries.of_partition(partition).iter().map(|(name, _)| name.clone()));
             names.extend(
                 state.keyspaces.iter().filter(|(_, keyspace)| keyspace.needs_upkeep()).map(|(name, _)| name.clone()),
             );
@@ -250,7 +250,7 @@ impl RebuildGuard<'_> {
             let Draft { mut summary, parts } = rebuild.drafts.remove(&name).unwrap_or_else(empty);
             summary.is_exact = is_exact;
             if rebuild.keyspace.is_some() {
-                summary.stored = state.summary(partition, &name).map(|old| old.stored).unwrap_or_default();
+                summary.stored = state.summaries.get(partition, &name).map(|old| old.stored).unwrap_or_default();
             }
             let usage = summary.usage();
             state.update(partition, &name, wall_ms, |old| *old = summary);
