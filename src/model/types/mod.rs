@@ -10,6 +10,7 @@ mod size;
 
 use std::borrow::Borrow;
 use std::fmt;
+use std::marker::PhantomData;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +18,7 @@ use std::time::Duration;
 pub use partition::{Bucket, PartitionId, Partitions};
 pub use quota::{EvictionPolicy, NamespaceUsage, Quota};
 pub use rate_limit::RateLimit;
+use serde::de::Visitor;
 use serde::{Deserialize, Deserializer, Serialize};
 #[doc(hidden)]
 pub use site::site_qualified;
@@ -64,6 +66,21 @@ pub fn parse_duration(text: &str) -> Result<Duration, Invalid> {
     })
 }
 
+/// Deserializes a string by parsing it, without first copying it to a `String`.
+struct ParsingVisitor<T>(PhantomData<T>);
+
+impl<T: FromStr<Err = Invalid>> Visitor<'_> for ParsingVisitor<T> {
+    type Value = T;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a string")
+    }
+
+    fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<T, E> {
+        text.parse().map_err(E::custom)
+    }
+}
+
 /// Defines a validated name type that is cheap to clone.
 macro_rules! name {
     ($(#[$doc:meta])* $name:ident, $what:literal, $check:ident, $allowed:expr) => {
@@ -107,8 +124,7 @@ macro_rules! name {
 
         impl<'de> Deserialize<'de> for $name {
             fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-                let text = <std::borrow::Cow<'de, str>>::deserialize(from)?;
-                Self::new(&text).map_err(serde::de::Error::custom)
+                from.deserialize_str(ParsingVisitor(PhantomData))
             }
         }
     };

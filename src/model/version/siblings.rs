@@ -268,7 +268,7 @@ impl Siblings {
     /// Returns the request IDs to put in a reader's context: first the IDs of recently superseded requests, then the
     /// IDs of the surviving versions. Both groups are ordered oldest first.
     pub fn requests_seen(&self) -> Vec<RequestId> {
-        let mut versions: Vec<&Version> = self.versions.iter().collect();
+        let mut versions: SmallVec<[&Version; 1]> = self.versions.iter().collect();
         versions.sort_by_key(|version| version.time_order());
         request_ids_of(&versions)
     }
