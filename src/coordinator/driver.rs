@@ -85,7 +85,7 @@ async fn drive(shared: &Arc<Shared>, inbox: &Inbox<Input>, mut machine: Machine)
         // 3. Run the machine. Records that are in memory are read at once, so their responses continue this turn.
         loop {
             machine.handle(shared, inputs.drain(..), Instant::now());
-            local.start(shared, machine.output().local.drain(..), &mut inputs);
+            local.start(shared, &mut machine.output().local, &mut inputs);
             if inputs.is_empty() {
                 break;
             }

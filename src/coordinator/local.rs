@@ -5,12 +5,13 @@ use std::task::Poll;
 
 use dynamomini_gossip::members::peers::PeerError;
 use dynamomini_replica::{Proposal, Replica, op};
-use dynamomini_storage::Health;
+use dynamomini_storage::{Extent, Health, StorageKey};
 use dynamomini_wire::consensus::Vote;
 use dynamomini_wire::error::ServeError;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use smallvec::SmallVec;
 use tracing::{Instrument, Span};
 
 use crate::call::{LocalCall, Response};
@@ -27,12 +28,15 @@ impl LocalCalls {
     pub(crate) fn start(
         &mut self,
         shared: &Arc<Shared>,
-        calls: impl Iterator<Item = (Token, LocalCall, Span)>,
+        calls: &mut Vec<(Token, LocalCall, Span)>,
         inputs: &mut Vec<Input>,
     ) {
         let (node, replica) = (shared.id, &shared.replica);
+        if calls.len() > 1 {
+            prefetch(replica, calls);
+        }
         let mut votes = Votes::default();
-        for (token, call, span) in calls {
+        for (token, call, span) in calls.drain(..) {
             let _entered = span.enter();
             let response = match call {
                 LocalCall::Fetch { key, options, small_only, deadline } => {
@@ -100,6 +104,27 @@ impl LocalCalls {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+}
+
+/// Loads the records that some calls read into the CPU cache.
+fn prefetch(replica: &Replica, calls: &[(Token, LocalCall, Span)]) {
+    let mut keys: SmallVec<[&StorageKey; 32]> = SmallVec::new();
+    let mut extent = Extent::Header;
+    for (_, call, _) in calls {
+        match call {
+            LocalCall::Fetch { key, options, .. } => {
+                keys.push(key);
+                if !options.digest_only && !options.header_only {
+                    extent = Extent::Values;
+                }
+            }
+            LocalCall::ReadBase { key, .. } => keys.push(key),
+            LocalCall::Vote(_) | LocalCall::Mint(..) | LocalCall::Run(_) => {}
+        }
+    }
+    if keys.len() > 1 {
+        replica.prefetch(keys.into_iter(), extent);
     }
 }
 

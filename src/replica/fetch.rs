@@ -8,7 +8,7 @@ use dynamomini_common::limits;
 use dynamomini_model::record;
 use dynamomini_model::types::PartitionId;
 use dynamomini_model::version::Siblings;
-use dynamomini_storage::{StorageKey, StoredValue};
+use dynamomini_storage::{Extent, StorageKey, StoredValue};
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::rpc::Fetched;
@@ -85,7 +85,7 @@ impl Replica {
         let header = if options.header_only { self.engine.get_header(key) } else { None };
         let stored = match header.filter(|header| options.is_satisfied_by(header)) {
             Some(header) => header,
-            None => self.engine.get_cached(std::slice::from_ref(key))?.pop()?,
+            None => self.engine.get_cached_for_update(key, false)?,
         };
         if options.needs_verification() && !stored.is_checked && stored.value.is_some() {
             return None;
@@ -93,6 +93,11 @@ impl Replica {
         let _span = tracing::debug_span!("storage_read", keys = 1);
         let fetched = self.to_fetched(key, stored, ticket, options).ok()?;
         self.check_still_readable(ReadScope::Key(&key.key), epoch).ok().map(|()| fetched)
+    }
+
+    /// Speeds up the reads of cached records that are about to follow.
+    pub fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a StorageKey>, extent: Extent) {
+        self.engine.prefetch(keys, extent);
     }
 
     /// Returns the size of a record without reading it, if the engine knows that it [is large](is_large).

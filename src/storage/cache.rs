@@ -16,7 +16,7 @@ use dynamomini_model::hash::AlreadyHashed;
 use dynamomini_model::types::Bucket;
 use smallvec::SmallVec;
 
-use crate::prefetch::prefetch;
+use crate::prefetch::{Extent, prefetch};
 use crate::{StoredValue, limits};
 
 /// The bytes that an entry takes outside its allocation: its table slot, its queue slot and allocator overhead.
@@ -30,8 +30,6 @@ const TABLES: usize = 64;
 const SECOND_CHANCES_MAX: usize = 64;
 /// The bytes that [`Cache::shrink_step`] evicts at a time.
 const SHRINK_STEP: usize = 256 * 1024;
-/// The length of the start of an entry that usually holds the key and the record's header.
-const PREFETCH_BYTES: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Cache {
@@ -89,12 +87,14 @@ impl Cache {
 
     /// Loads the entries of a batch into the CPU cache. Each step runs for all keys before the next one starts, so that
     /// its cache misses overlap.
-    pub(super) fn prefetch<'a>(&self, keys: impl Iterator<Item = (Bucket, &'a [u8])>) {
+    pub(super) fn prefetch<'a>(&self, keys: impl Iterator<Item = (Bucket, &'a [u8])>, extent: Extent) {
         type PerKey<T> = SmallVec<[T; 64]>;
         let hashes: PerKey<u64> = keys.map(|(bucket, key)| self.hasher.hash_one((bucket.0, key))).collect();
         let entries: PerKey<&Entry> =
             hashes.iter().filter_map(|hash| self.tables[table_index(*hash)].get(hash)).collect();
-        entries.iter().for_each(|entry| prefetch(&entry.bytes[..entry.bytes.len().min(PREFETCH_BYTES)]));
+        for entry in entries {
+            prefetch(&entry.bytes[..entry.bytes.len().min(extent.bytes())]);
+        }
     }
 
     pub(super) fn get(&self, bucket: Bucket, key: &[u8]) -> Option<StoredValue> {

@@ -58,6 +58,7 @@ use futures_util::future::BoxFuture;
 pub use health::Health;
 pub use memory::{Memory, MemorySnapshot};
 pub use memory_limit::{MemoryPressure, MemoryProbe, MemoryReport, MemoryState, MemoryUsage};
+pub use prefetch::Extent;
 #[cfg(feature = "redis")]
 pub use redis::Redis;
 use scan_range::ScanRange;
@@ -508,7 +509,8 @@ impl Engine {
         Ok((self.read(storage_keys).await?, false))
     }
 
-    /// Like [`Engine::get_for_update`] for one record, but returns `None` if the read would have to wait.
+    /// Like [`Engine::get_for_update`] for one record, but returns `None` if the read would have to wait. A caller that
+    /// needs the value gets the same result as from [`Engine::get_cached`].
     pub fn get_cached_for_update(&self, storage_key: &StorageKey, is_header_enough: bool) -> Option<StoredValue> {
         let storage_keys = std::slice::from_ref(storage_key);
         self.check_read(storage_keys).ok()?;
@@ -517,6 +519,14 @@ impl Engine {
             Self::Embedded(engine) => engine.get_cached_or_header(storage_key, is_header_enough),
             #[cfg(feature = "redis")]
             Self::Redis(engine) => engine.get_cached(storage_keys)?.pop(),
+        }
+    }
+
+    /// Loads cached records into the CPU cache. That is faster for several records at once than in their separate reads.
+    #[doc(hidden)]
+    pub fn prefetch<'a>(&self, storage_keys: impl Iterator<Item = &'a StorageKey>, extent: Extent) {
+        if let Self::Embedded(engine) = self {
+            engine.prefetch(storage_keys, extent);
         }
     }
 

@@ -30,6 +30,7 @@ use crate::embedded::{format, key_file, loss};
 use crate::epoch::{BatchTrailer, EpochLineage, SavedPosition, StoragePosition};
 use crate::files::is_full;
 use crate::health::{Fault, HealthMonitor};
+use crate::prefetch::Extent;
 use crate::{
     BeforeSync, Durability, Mutation, ScanFilter, ScanPage, ScanRange, Shortage, StorageKey, StoreError, StoreSize,
     StoredValue, UNREADABLE, WriteOptions, epoch, limits, position_file,
@@ -101,7 +102,24 @@ impl EngineCore {
             return None;
         }
         let index = self.shared.read();
-        storage_keys.iter().map(|storage_key| in_memory(&index, storage_key).map(T::from)).collect()
+        if storage_keys.len() > 1 {
+            prefetch(&index, storage_keys.iter(), Extent::Header);
+        }
+        let mut values = Vec::with_capacity(storage_keys.len());
+        for storage_key in storage_keys {
+            values.push(T::from(in_memory(&index, storage_key)?));
+        }
+        Some(values)
+    }
+
+    /// Like [`Self::get_cached_or_header`] for one record.
+    pub(super) fn get_one_cached(&self, storage_key: &StorageKey, is_header_enough: bool) -> Option<StoredValue> {
+        self.check_open().ok()?;
+        in_memory_or_header(&self.shared.read(), storage_key, || is_header_enough)
+    }
+
+    pub(super) fn prefetch<'a>(&self, storage_keys: impl Iterator<Item = &'a StorageKey>, extent: Extent) {
+        prefetch(&self.shared.read(), storage_keys, extent);
     }
 
     /// Looks up each record in memory. For each key, returns the value if it is cached. If the value is not cached,
@@ -115,14 +133,10 @@ impl EngineCore {
         self.check_open()?;
         let index = self.shared.read();
         if storage_keys.len() > 1 {
-            index.cache.prefetch(storage_keys.iter().map(|storage_key| (storage_key.bucket, &*storage_key.key)));
+            prefetch(&index, storage_keys.iter(), Extent::Header);
         }
-        let header =
-            |of: &StorageKey| index.header(of.bucket, &of.key).filter(|stored| !stored.is_header || is_enough(of));
-        Ok(storage_keys
-            .iter()
-            .map(|storage_key| in_memory(&index, storage_key).or_else(|| header(storage_key)))
-            .collect())
+        let find = |storage_key| in_memory_or_header(&index, storage_key, || is_enough(storage_key));
+        Ok(storage_keys.iter().map(find).collect())
     }
 
     /// Reads records, in request order.
@@ -788,6 +802,15 @@ fn in_memory(index: &Index, storage_key: &StorageKey) -> Option<StoredValue> {
         // A lost value must be reported, which may write to the disk.
         Lookup::Lost | Lookup::OnDisk(..) => None,
     }
+}
+
+fn in_memory_or_header(index: &Index, storage_key: &StorageKey, is_enough: impl Fn() -> bool) -> Option<StoredValue> {
+    let header = || index.header(storage_key.bucket, &storage_key.key);
+    in_memory(index, storage_key).or_else(|| header().filter(|stored| !stored.is_header || is_enough()))
+}
+
+fn prefetch<'a>(index: &Index, storage_keys: impl Iterator<Item = &'a StorageKey>, extent: Extent) {
+    index.cache.prefetch(storage_keys.map(|storage_key| (storage_key.bucket, &*storage_key.key)), extent);
 }
 
 fn read_failed(error: &io::Error) -> StoreError {

@@ -22,6 +22,7 @@ use crate::embedded::format::{
 use crate::embedded::key_file::KeyFile;
 use crate::embedded::table::{EncodedLocation, Key, Row, Table};
 use crate::epoch::BatchTrailer;
+use crate::prefetch::Extent;
 use crate::{ScanFilter, ScanRange, StoreSize, StoredValue, limits};
 
 /// The position and checksum of a record's value in the log.
@@ -208,7 +209,8 @@ impl Index {
         let Some(metadata) = frame.get(..FRAME_HEAD_LEN + head.entries_len as usize) else { return };
         let (mut entries, mut ahead) = (EntryCursor::new(head), EntryCursor::new(head));
         if matches!(payload, Payload::Values { .. }) {
-            self.cache.prefetch(std::iter::from_fn(|| ahead.next(metadata)).map(|entry| (entry.bucket, entry.key)));
+            let keys = std::iter::from_fn(|| ahead.next(metadata)).map(|entry| (entry.bucket, entry.key));
+            self.cache.prefetch(keys, Extent::Header);
         }
         let mut deletion_bytes = 0;
         while let Some(entry) = entries.next(metadata) {

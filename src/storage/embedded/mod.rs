@@ -64,6 +64,7 @@ use crate::epoch::EpochLineage;
 use crate::files::{create_directory, is_full};
 use crate::memory_limit::{MemoryProbe, MemoryReport, MemoryState};
 use crate::position_file::PositionFile;
+use crate::prefetch::Extent;
 use crate::{
     BeforeSync, Durability, Health, Mutation, OpenError, ScanPage, ScanRange, Shortage, StorageKey, StoreError,
     StoreIdentity, StoreSize, StoredValue, Warning, WriteOptions, limits,
@@ -219,7 +220,11 @@ impl Embedded {
     }
 
     pub(super) fn get_cached_or_header(&self, storage_key: &StorageKey, is_header_enough: bool) -> Option<StoredValue> {
-        self.core.get_cached_or_header(std::slice::from_ref(storage_key), |_| is_header_enough).ok()?.pop()?
+        self.core.get_one_cached(storage_key, is_header_enough)
+    }
+
+    pub(super) fn prefetch<'a>(&self, storage_keys: impl Iterator<Item = &'a StorageKey>, extent: Extent) {
+        self.core.prefetch(storage_keys, extent);
     }
 
     pub(super) fn get_header(&self, storage_key: &StorageKey) -> Option<StoredValue> {
