@@ -291,7 +291,9 @@ fn warn_about_ignored_namespaces(config: &NodeConfig, view: &ClusterView) {
         return;
     }
     for (name, configured) in config.namespaces.iter().filter(|(name, _)| view.catalog().overrides(name)) {
-        if view.policy(name) != Some(configured) {
+        // An atomic namespace has fixed values for some settings, wherever the others come from.
+        let expected = if view.is_atomic(name) { configured.as_atomic() } else { configured.clone() };
+        if view.policy(name) != Some(&expected) {
             tracing::warn!(
                 "ignoring namespaces.{name} in the configuration, because the namespace was changed or dropped at run \
                  time; see `dynamomini namespace list`"

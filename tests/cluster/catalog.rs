@@ -183,3 +183,25 @@ async fn node_that_was_down_enforces_all_changes() {
     assert!(sloppy.errors.is_empty(), "{:?}", sloppy.errors);
     assert!(strict.written > 0 && sloppy.written > 0 && increments.get() > 1);
 }
+
+#[tokio::test]
+async fn restart_warns_only_about_settings_that_differ() {
+    let mut cluster = Cluster::start(&["--nodes", "1", "--atomic"]).await;
+    let config = cluster.client_config();
+    let log = std::path::Path::new(cluster.field(0, "dir")).join("node.log");
+    // A configuration file cannot set a quota, so a quota contradicts none.
+    for (flag, value, is_ignored) in [("--max-keys", "1000", false), ("--ttl", "1h", true)] {
+        let output = run(&["namespace", "set", "default", flag, value, "--config", &config]).await;
+        assert!(output.status.success(), "{}", stderr(&output));
+        assert!(cluster.terminate().await.success());
+        cluster.restart_dev(&[]).await;
+        let has_warned = || std::fs::read_to_string(&log).unwrap().contains("ignoring namespaces.default");
+        if is_ignored {
+            eventually("the node warns about its configuration", async || has_warned()).await;
+        } else {
+            assert!(cluster.terminate().await.success());
+            assert!(!has_warned());
+            cluster.restart_dev(&[]).await;
+        }
+    }
+}
