@@ -218,8 +218,12 @@ impl Summary {
         let counted = rules.counting.counted(&key.key, position, info);
         let work = ExpiryWork::of(key, info, rules);
         if counted.until <= self.counted_at {
-            // The summary cannot add this key back for an earlier time.
-            self.listed.start = self.listed.start.max(counted.until);
+            // Only a listed key can be added back for a coordinator whose clock is behind.
+            if rules.is_read && counted.until > self.listed.start && self.list_bytes < rules.list_bytes_max {
+                self.list(counted, position, None);
+            } else {
+                self.listed.start = self.listed.start.max(counted.until);
+            }
             return work;
         }
 
@@ -229,11 +233,7 @@ impl Summary {
             self.listed.end = self.listed.end.min(counted.until);
             return None;
         }
-        let expiry = Expiry { hash: counted.hash, bytes: counted.bytes, work };
-        self.list_bytes += expiry.memory();
-        if let Some(replaced) = self.expiries.insert((counted.until, position), expiry) {
-            self.list_bytes -= replaced.memory();
-        }
+        self.list(counted, position, work);
 
         // A full list drops the expiries that come last.
         let kept_until = if rules.has_quota { rules.wall_ms.saturating_add(QUOTA_LISTED_MS) } else { 0 };
@@ -244,6 +244,14 @@ impl Summary {
             self.list_bytes -= last.remove().memory();
         }
         None
+    }
+
+    fn list(&mut self, counted: CountedKey, position: u64, work: Option<ExpiryWork>) {
+        let expiry = Expiry { hash: counted.hash, bytes: counted.bytes, work };
+        self.list_bytes += expiry.memory();
+        if let Some(replaced) = self.expiries.insert((counted.until, position), expiry) {
+            self.list_bytes -= replaced.memory();
+        }
     }
 
     /// Subtracts a record.

@@ -183,6 +183,17 @@ proptest! {
 }
 
 #[test]
+fn record_that_arrives_expired_is_counted_for_an_earlier_time() {
+    let store = Store::new(KEYS);
+    store.set_quota();
+    store.walk(&[info(2_000, 1)], 1_000);
+    store.summaries.advance(2_100);
+    store.write(1, None, Some(info(1_800, 1)), 2_200);
+    let keys_at = |wall_ms| store.live_keys(wall_ms).map(|totals| totals.keys);
+    assert_eq!([1_700, 1_900, 2_200].map(keys_at), [Some(2), Some(1), Some(0)]);
+}
+
+#[test]
 fn full_list_is_renewed_before_it_is_used_up() {
     let store = Store::new(400);
     store.summaries.watch(std::slice::from_ref(&store.keyspace));
