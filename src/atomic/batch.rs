@@ -19,8 +19,6 @@ use dynamomini_wire::atomic::{Bundle, BundleReply, Outcome, Output, RegisterHead
 use dynamomini_wire::blob;
 use dynamomini_wire::command::{Interpreter, LiveValue};
 use dynamomini_wire::error::ServeError;
-use rand::Rng;
-use rand::rngs::StdRng;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -48,9 +46,6 @@ const WOKEN_LOADED_MAX: usize = 32;
 /// A bundle may be deferred if it changes more than this, and only so often.
 const DEFERRED_BYTES_MIN: usize = 32 * 1024;
 const DEFERRALS_MAX: u8 = 3;
-
-/// Returns the size of a key's record in the local store, or zero if that is unknown. It is only an estimate.
-pub(super) type StoredBytes = Box<dyn Fn(&[u8]) -> usize + Send>;
 
 /// The reason why [`BatchRunner::run`] has returned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -146,14 +141,15 @@ struct Running {
 }
 
 /// The requests of a sequencer, and the progress of its current batch.
+#[derive(Default)]
 pub(super) struct BatchRunner {
     pub(super) queue: VecDeque<Request>,
     pub(super) waiters: Waiters,
     /// The large bundles that wait for the transfer of their changes.
     pub(super) deferred: Vec<Request>,
-    rng: StdRng,
-    /// The secret from which the seeds of transactions are derived.
+    /// The secret from which the seeds of transactions and the IDs of leases are derived.
     salt: u64,
+    leases_granted: u64,
     current: Option<Running>,
     /// The requests that this batch has handled, with their responses.
     finished: Vec<(Request, Result<BundleReply, ServeError>)>,
@@ -166,8 +162,6 @@ pub(super) struct BatchRunner {
     /// Whether the batch takes no further transactions.
     pub(super) is_closed: bool,
     work: Work,
-    stored_bytes: StoredBytes,
-    reply_memory: Arc<RecordMemory>,
 }
 
 /// The work that the current batch has done.
@@ -184,30 +178,8 @@ struct Work {
 }
 
 impl BatchRunner {
-    pub(super) fn new(
-        mut rng: StdRng,
-        interpreter: Option<Arc<dyn Interpreter>>,
-        stored_bytes: StoredBytes,
-        reply_memory: Arc<RecordMemory>,
-    ) -> Self {
-        let salt = rng.next_u64();
-        Self {
-            queue: VecDeque::new(),
-            waiters: Waiters::new(interpreter, salt),
-            deferred: Vec::new(),
-            salt,
-            rng,
-            current: None,
-            finished: Vec::new(),
-            blocked: Vec::new(),
-            responsive: BTreeMap::new(),
-            space: Space::Available,
-            quota: None,
-            is_closed: false,
-            work: Work::default(),
-            stored_bytes,
-            reply_memory,
-        }
+    pub(super) fn new(salt: u64, interpreter: Option<Arc<dyn Interpreter>>) -> Self {
+        Self { waiters: Waiters::new(interpreter, salt), salt, ..Self::default() }
     }
 
     /// Checks whether some request has started to run, and waits for the end of the batch.
@@ -241,7 +213,11 @@ impl BatchRunner {
         let Bundle { session, sequence, .. } = request.bundle;
         if let Some(step) = request.bundle.wait_step() {
             return match step {
-                WaitStep::AcquireLease => self.waiters.parking.acquire(self.rng.next_u64(), request),
+                WaitStep::AcquireLease => {
+                    self.leases_granted += 1;
+                    let [id, _] = ClusterHash::key_fingerprint(self.salt, &self.leases_granted.to_le_bytes());
+                    self.waiters.parking.acquire(id, request)
+                }
                 WaitStep::Renew { lease, received } => self.waiters.parking.renew(lease, received, request),
                 WaitStep::Park { lease } => self.waiters.park(lease, request),
                 WaitStep::Withdraw => self.waiters.withdraw(request),
@@ -284,7 +260,7 @@ impl BatchRunner {
                 Some(pause @ Pause::Load { required }) => {
                     self.work.loads += 1;
                     self.look_ahead(environment);
-                    draft.lock().batch.needs.omit_later_bulk(required, &*self.stored_bytes);
+                    draft.lock().batch.needs.omit_later_bulk(required, &*environment.stored_bytes);
                     return pause;
                 }
             }
@@ -302,7 +278,7 @@ impl BatchRunner {
             let request = self.queue.pop_front()?;
             match earlier {
                 Some(response) => {
-                    self.finished.push((request, response.map(|reply| charge_reply(&self.reply_memory, reply))));
+                    self.finished.push((request, response.map(|reply| charge_reply(&environment.reply_memory, reply))));
                 }
                 None => self.current = Some(Running { request, outcomes: Vec::new(), output_bytes: 0, changing: 0 }),
             }
@@ -335,10 +311,10 @@ impl BatchRunner {
             }
             attempt
         };
-        if let Some(bytes) = self.size_to_withhold(&running, &attempt, &environment.draft) {
+        if let Some(bytes) = Self::size_to_withhold(&running, &attempt, environment) {
             running.outcomes.push(Ok(Output::Withheld(bytes)));
             if bytes > limits::ATOMIC_BULK_BYTES {
-                self.withhold_rest_if_bulk(&mut running, environment);
+                Self::withhold_rest_if_bulk(&mut running, environment);
             }
             self.finish(running, &environment.draft);
             return None;
@@ -354,7 +330,7 @@ impl BatchRunner {
                 }
                 if running.request.bundle.output_max.is_some()
                     && output_bytes.max(changed_bytes) > limits::ATOMIC_BULK_BYTES
-                    && self.withhold_rest_if_bulk(&mut running, environment)
+                    && Self::withhold_rest_if_bulk(&mut running, environment)
                 {
                     self.finish(running, &environment.draft);
                     return None;
@@ -383,13 +359,13 @@ impl BatchRunner {
 
     /// Returns the size of a transaction that has had no effect, if it would delay the other clients of its bundle. Its
     /// sender then sends it again as a large transaction, which is never withheld.
-    fn size_to_withhold(&self, running: &Running, attempt: &Attempt, draft: &Draft) -> Option<usize> {
+    fn size_to_withhold(running: &Running, attempt: &Attempt, environment: &Environment) -> Option<usize> {
         running.request.bundle.output_max?;
         match attempt {
             Attempt::OutputTooLarge(bytes) => Some(*bytes),
             Attempt::Paused(Pause::Load { .. }) => {
-                let batch = &draft.lock().batch;
-                let bytes = batch.needs.largest_record(&*self.stored_bytes);
+                let batch = &environment.draft.lock().batch;
+                let bytes = batch.needs.largest_record(&*environment.stored_bytes);
                 (bytes > limits::ATOMIC_BULK_BYTES && !batch.transaction.has_run_long()).then_some(bytes)
             }
             Attempt::Ran { .. } | Attempt::Blocks | Attempt::Paused(_) => None,
@@ -400,7 +376,7 @@ impl BatchRunner {
     /// transaction, withholds them all and returns true. The sender can then let the small ones go first.
     ///
     /// This discards the needs and the state of the current transaction.
-    fn withhold_rest_if_bulk(&self, running: &mut Running, environment: &Environment) -> bool {
+    fn withhold_rest_if_bulk(running: &mut Running, environment: &Environment) -> bool {
         let draft = &environment.draft;
         // A key that stayed among the needs would not count as a miss of the next transaction.
         let reset = |draft: &mut DraftState| {
@@ -422,7 +398,7 @@ impl BatchRunner {
             let output_bytes = outcome.and_then(Result::ok).as_ref().map_or(0, Output::size);
 
             let draft = &mut *draft.lock();
-            let missed_bytes = draft.batch.needs.largest_record(&*self.stored_bytes);
+            let missed_bytes = draft.batch.needs.largest_record(&*environment.stored_bytes);
             sizes.push(output_bytes.max(missed_bytes).max(baseline.changed_bytes(draft)));
             baseline.restore(draft);
             reset(draft);
@@ -479,11 +455,7 @@ impl BatchRunner {
         if own_bytes > DEFERRED_BYTES_MIN && request.deferrals < deferrals_max && request.bundle.wait.is_none() {
             self.work.deferrable.insert(session);
         }
-        let reply = if record_bytes > 0 && request.bundle.wait.is_none() {
-            BundleReply::Recorded(outcomes)
-        } else {
-            BundleReply::Done(outcomes)
-        };
+        let reply = BundleReply::Done(outcomes);
         let batch = &mut draft.lock().batch;
         let held = batch.held();
         self.is_closed |= !batch.memory.count_reply(held, reply.size());
@@ -561,7 +533,7 @@ impl BatchRunner {
         let draft = &mut *environment.draft.lock();
         let state = std::mem::take(&mut draft.batch.transaction);
         let validated = self.validate(draft, &baseline, outcome, unverified);
-        match validated.and_then(|outcome| self.admit_output(outcome, output_limits)) {
+        match validated.and_then(|outcome| Self::admit_output(outcome, output_limits, &environment.reply_memory)) {
             Ok(outcome) => {
                 let is_change = baseline.differs_from(draft);
                 let changed_bytes = baseline.changed_bytes(draft);
@@ -597,16 +569,20 @@ impl BatchRunner {
     }
 
     /// Checks the size of an output, and charges a large one to the node's memory until it has been delivered.
-    fn admit_output(&self, mut outcome: Outcome, output_limits: &OutputLimits) -> Result<Outcome, Attempt> {
+    fn admit_output(
+        mut outcome: Outcome,
+        output_limits: &OutputLimits,
+        memory: &Arc<RecordMemory>,
+    ) -> Result<Outcome, Attempt> {
         let OutputLimits { bytes_max, needs_permit } = *output_limits;
         let bytes = outcome.as_ref().map_or(0, Output::size);
         if bytes_max.is_some_and(|bytes_max| bytes > bytes_max) {
             return Err(Attempt::OutputTooLarge(bytes));
         }
-        if needs_permit && bytes > limits::LANE_FRAME_MAX && self.reply_memory.try_reserve(bytes).is_none() {
+        if needs_permit && bytes > limits::LANE_FRAME_MAX && memory.try_reserve(bytes).is_none() {
             return Err(Attempt::OutputTooLarge(bytes));
         }
-        charge_outcome(&self.reply_memory, &mut outcome);
+        charge_outcome(memory, &mut outcome);
         Ok(outcome)
     }
 
@@ -725,11 +701,11 @@ impl BatchRunner {
     }
 
     /// Checks whether running the batch may take long enough to hold up the network threads.
-    pub(super) fn is_expensive(&self, environment: &Environment) -> bool {
+    pub(super) fn is_expensive(&self, environment: &Environment, loaded_bytes: usize) -> bool {
         let requests = self.current.iter().map(|running| &running.request).chain(&self.queue);
         let mut transactions = requests.flat_map(|request| &request.bundle.transactions);
         let is_large = |transaction: &Transaction| matches!(transaction, Transaction::Commands { encoded, .. } if encoded.len() > BATCH_BYTES);
-        environment.draft.lock().batch.loaded_bytes > Knob::TransactionSize.size(BATCH_BYTES)
+        loaded_bytes > Knob::TransactionSize.size(BATCH_BYTES)
             || transactions.any(|(transaction, _)| is_large(transaction) || has_script(environment, transaction))
     }
 
@@ -738,7 +714,7 @@ impl BatchRunner {
         // Any further attempt of the bundle has got the recorded outcomes.
         let is_source = |bundle: &Bundle| bundle.session == source.session && bundle.sequence == source.sequence;
         let (request, response) = self.finished.iter_mut().find(|(request, _)| is_source(&request.bundle))?;
-        let Ok(BundleReply::Done(outcomes) | BundleReply::Recorded(outcomes)) = response else { return None };
+        let Ok(BundleReply::Done(outcomes)) = response else { return None };
         Some((request.respond.take()?, std::mem::take(outcomes)))
     }
 
@@ -770,8 +746,7 @@ impl BatchRunner {
         self.reset();
     }
 
-    /// Removes the queued bundles whose senders have stopped waiting. A sender that has moved on to another owner would
-    /// otherwise make the two sequencers compete for the same bundle.
+    /// Removes the queued bundles whose senders have stopped waiting, because they may have moved on to another sequencer.
     pub(super) fn drop_abandoned(&mut self) {
         self.queue.retain(|request| request.respond.as_ref().is_none_or(|sender| !sender.is_closed()));
     }
@@ -805,15 +780,6 @@ impl BatchRunner {
         for request in self.deferred.drain(..).rev() {
             self.queue.push_front(request);
         }
-    }
-
-    /// Hands back the requests that wait for a batch.
-    pub(super) fn hand_back(&mut self) {
-        debug_assert!(!self.is_running(), "requests are handed back only between batches");
-        for request in self.queue.drain(..) {
-            request.hand_back();
-        }
-        self.waiters.hand_back_new();
     }
 
     /// Fails all requests. `error` says whether the batch may have been applied, which does not concern the requests

@@ -15,7 +15,7 @@ use dynamomini_wire::error::ServeError;
 use futures_util::{StreamExt, stream};
 use tokio::time::Instant;
 
-use crate::draft::Draft;
+use crate::draft::DraftState;
 use crate::register;
 use crate::storage::{CONCURRENT_READS, Storage};
 
@@ -31,17 +31,12 @@ pub(super) fn image_key(key: &[u8], snapshot: u64) -> Bytes {
 
 /// Stores the before-images of the draft's batch. Clients take precedence over backups: if the owners have no room for
 /// the images, or if further chunks remain after `time_limit`, the batch ends the snapshots instead.
-pub(super) async fn store(storage: &Storage, draft: &Draft, time_limit: Duration) -> Result<(), ServeError> {
-    let mut snapshots;
-    let mut keys: Vec<Bytes>;
-    {
-        let state = draft.lock();
-        // A snapshot that starts in this batch is its last transaction, so it contains all of these changes.
-        snapshots = state.batch.header.snapshots.clone();
-        snapshots.retain(|snapshot| state.register.header.has_snapshot(snapshot.number));
-        keys = state.batch.changes.iter().map(|(key, _)| key.clone()).collect();
-        keys.retain(|key| InternalKey::of(key).is_none_or(InternalKey::is_user_data));
-    }
+pub(super) async fn store(storage: &Storage, draft: &mut DraftState, time_limit: Duration) -> Result<(), ServeError> {
+    // A snapshot that starts in this batch is its last transaction, so it contains all of these changes.
+    let mut snapshots = draft.batch.header.snapshots.clone();
+    snapshots.retain(|snapshot| draft.register.header.has_snapshot(snapshot.number));
+    let mut keys: Vec<Bytes> = draft.batch.changes.iter().map(|(key, _)| key.clone()).collect();
+    keys.retain(|key| InternalKey::of(key).is_none_or(InternalKey::is_user_data));
     if snapshots.is_empty() {
         return Ok(());
     }
@@ -53,31 +48,31 @@ pub(super) async fn store(storage: &Storage, draft: &Draft, time_limit: Duration
         Err(error) => return Err(error),
     };
     tracing::warn!(namespace = %storage.place.namespace, reason, "ending the snapshots; running backups will fail");
-    draft.lock().batch.header.snapshots.retain(|snapshot| !snapshots.contains(snapshot));
+    draft.batch.header.snapshots.retain(|snapshot| !snapshots.contains(snapshot));
     Ok(())
 }
 
 /// Copies the values of `keys` into each snapshot that contains them. Returns whether it has finished in time.
 async fn copy(
     storage: &Storage,
-    draft: &Draft,
+    draft: &mut DraftState,
     snapshots: &[Snapshot],
     keys: Vec<Bytes>,
     deadline: Instant,
 ) -> Result<bool, ServeError> {
-    let read = |key: Bytes| async move {
-        let cached = draft.lock().committed(&key).cloned();
+    let read = |(key, cached): (Bytes, Option<Entry>)| async move {
         match cached {
             Some(entry) => Ok((key, entry)),
             None => storage.read_record(&key).await.map(|(entry, _)| (key, entry)),
         }
     };
-    let header = draft.lock().batch.header.clone();
+    let header = draft.batch.header.clone();
     let mut unread = &keys[..];
     while !unread.is_empty() {
         let mut images = Vec::new();
         let mut bytes = 0;
-        let chunk = unread[..unread.len().min(CHUNK_KEYS)].to_vec();
+        let chunk: Vec<_> =
+            unread.iter().take(CHUNK_KEYS).map(|key| (key.clone(), draft.committed(key).cloned())).collect();
         let mut reads = stream::iter(chunk).map(read).buffered(CONCURRENT_READS);
         while bytes < CHUNK_BYTES
             && let Some(found) = reads.next().await
@@ -90,7 +85,7 @@ async fn copy(
                 }
                 // All sequencers write the same record. The exception is a key from before the namespace became
                 // atomic, whose value depends on the majority that was read. Its images need distinct versions.
-                let version = if old.version == 0 { draft.lock().next_number() } else { snapshot.number };
+                let version = if old.version == 0 { draft.next_number() } else { snapshot.number };
                 let image = Entry { version, stamp: Stamp::at(snapshot.started_ms), ..old.clone() };
                 bytes += register::size(&key, &image);
                 images.push((image_key(&key, snapshot.number), image));

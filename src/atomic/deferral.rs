@@ -8,13 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dynamomini_wire::error::ServeError;
-use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
 use crate::batch::BatchRunner;
-use crate::draft::Draft;
 use crate::limits;
+use crate::register::Entries;
 use crate::request::Request;
 use crate::staging::StagedRecord;
 use crate::storage::Storage;
@@ -27,8 +26,8 @@ const TRANSFER_TIME_MIN: Duration = Duration::from_millis(50);
 /// A batch that has run, and whose changes must be staged.
 pub(super) struct LargeBatch<'a> {
     pub(super) storage: &'a Storage,
-    pub(super) draft: &'a Draft,
-    pub(super) batch: &'a Mutex<BatchRunner>,
+    pub(super) changes: &'a Entries,
+    pub(super) runner: &'a BatchRunner,
     pub(super) inbox: &'a mpsc::Receiver<Request>,
     /// The time that the batch has taken so far, which a deferral would cost again.
     pub(super) run_time: Duration,
@@ -39,7 +38,7 @@ impl LargeBatch<'_> {
     /// or processors of the owners. Small batches would do so too, and a deferral would only add to their load.
     fn is_limited_by_link(&self) -> bool {
         let Storage { coordinator, place, view, .. } = self.storage;
-        let bytes = self.draft.lock().batch.changes.bytes();
+        let bytes = self.changes.bytes();
         place.owners(view).iter().any(|node| {
             let peer = coordinator.peer(node);
             let (Some(window), Some(rtt)) = (peer.window(), peer.rtt()) else { return false };
@@ -57,13 +56,10 @@ impl LargeBatch<'_> {
                 let text = "timed out sending large changes to the owners of the atomic namespace";
                 return Err(ServeError::Unavailable(text.to_owned()));
             }
-            let is_wanted = {
-                let batch = self.batch.lock();
-                batch.can_defer() && (batch.holds_up_others() || !self.inbox.is_empty())
-            };
+            let is_wanted = self.runner.can_defer() && (self.runner.holds_up_others() || !self.inbox.is_empty());
             if !is_wanted || !self.is_limited_by_link() {
                 due = Instant::now() + limits::ATOMIC_HOLDUP_MAX / 4;
-            } else if record.has_most_of(&self.draft.lock().batch.changes) {
+            } else if record.has_most_of(self.changes) {
                 return Ok(false);
             } else {
                 // The changes are mostly keys, so a second run would have to send them again.
@@ -86,18 +82,18 @@ impl Stager {
     pub(super) async fn stage(&mut self, large: LargeBatch<'_>) -> Result<Option<Arc<StagedRecord>>, ServeError> {
         self.keep_until = None;
         // Concurrent transfers would only delay each other.
-        let has_deferred = !large.batch.lock().deferred.is_empty();
-        if has_deferred && large.batch.lock().can_defer() {
+        let has_deferred = !large.runner.deferred.is_empty();
+        if has_deferred && large.runner.can_defer() {
             return Ok(None);
         }
 
-        let base = self.earlier.clone().filter(|earlier| earlier.is_base_for(&large.draft.lock().batch.changes));
+        let base = self.earlier.clone().filter(|earlier| earlier.is_base_for(large.changes));
         if let Some(base) = &base
             && !large.await_transfer(base).await?
         {
             return Ok(None);
         }
-        let record = StagedRecord::store(large.storage, &large.draft.lock().batch.changes, base);
+        let record = StagedRecord::store(large.storage, large.changes, base);
         if !has_deferred {
             self.earlier = Some(record.clone());
         }
@@ -114,9 +110,9 @@ impl Stager {
     }
 
     /// Queues the deferred bundles again if their transfer has ended. Otherwise returns the record for which they wait.
-    pub(super) fn resume_if_ready(&mut self, batch: &mut BatchRunner, now: Instant) -> Option<Arc<StagedRecord>> {
-        batch.deferred.retain(|request| now < request.deadline);
-        if batch.deferred.is_empty() {
+    pub(super) fn resume_if_ready(&mut self, runner: &mut BatchRunner, now: Instant) -> Option<Arc<StagedRecord>> {
+        runner.deferred.retain(|request| now < request.deadline);
+        if runner.deferred.is_empty() {
             if self.earlier.is_some() && *self.keep_until.get_or_insert(now + KEEP_TIME) <= now {
                 self.earlier = None;
             }
@@ -124,7 +120,7 @@ impl Stager {
         }
         let awaited = self.earlier.clone().filter(|earlier| earlier.is_in_transit());
         if awaited.is_none() {
-            batch.resume();
+            runner.resume();
         }
         awaited
     }

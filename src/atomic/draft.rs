@@ -46,17 +46,15 @@ const RUNS_BEFORE_READ_AHEAD: usize = 8;
 /// The number and the size of the keys up to which `FLUSHDB` deletes their records itself.
 const FLUSHED_KEYS_MAX: usize = 2_000;
 const FLUSHED_BYTES_MAX: usize = 1024 * 1024;
-/// The key in the undo log that stands for the notifications. No record has it.
-const NOTIFICATIONS_KEY: &[u8] = internal_key::PREFIX;
 
 /// A source of the states that keys probably have. A run that has used a guess is always undone, so a wrong guess costs
 /// only another run.
-pub(super) trait Guesser: std::fmt::Debug + Send {
+pub(super) trait Guesser: std::fmt::Debug + Send + Sync {
     /// Returns the probable state of a key. `guessed_bytes` is the size of the earlier guesses since the last load.
-    fn guess(&self, key: &[u8], guessed_bytes: usize, transaction: &TransactionState) -> Option<Entry>;
+    fn guess(&mut self, key: &[u8], guessed_bytes: usize, transaction: &TransactionState) -> Option<Entry>;
 }
 
-/// The shared handle through which commands use the state.
+/// The shared handle through which commands use the state. The sequencer lends its state to it while transactions run.
 #[derive(Debug, Default)]
 pub(super) struct Draft(Mutex<DraftState>);
 
@@ -85,7 +83,7 @@ pub(super) struct BatchState {
     pub(super) header: RegisterHeader,
     pub(super) changes: Entries,
     pub(super) notifications: PendingNotifications,
-    undo: Vec<Undo>,
+    undo: Vec<UndoRecord>,
     /// The keys of which only the headers were loaded.
     headers: BTreeMap<Bytes, PartialEntry>,
     /// The listed keys, once a transaction has needed any.
@@ -288,16 +286,35 @@ impl From<Failure> for ServeError {
     }
 }
 
-/// The information that undoes one write. For the register's key, the version of `previous` is the earlier
-/// [`RegisterHeader::flush_number`]. For [`NOTIFICATIONS_KEY`], it is the earlier number of notifications.
+/// The information that undoes one step of a transaction.
 #[derive(Debug)]
-struct Undo {
-    key: Bytes,
-    /// The batch's earlier change of the key, if any.
-    previous: Option<Entry>,
+enum Undo {
+    /// A write of a key, with the batch's earlier change of that key.
+    Write { key: Bytes, previous: Option<Entry> },
+    /// A `FLUSHDB`, with the earlier [`RegisterHeader::flush_number`].
+    Flush { previous: Option<u64> },
+    /// A notification, with the number of those before it.
+    Notification { earlier: usize },
+}
+
+impl Undo {
+    fn key(&self) -> Option<&Bytes> {
+        if let Self::Write { key, .. } = self { Some(key) } else { None }
+    }
+
+    /// Returns the size of the value that this keeps in memory.
+    fn kept_bytes(&self) -> usize {
+        if let Self::Write { key, previous: Some(previous) } = self { register::size(key, previous) } else { 0 }
+    }
+}
+
+/// An element of the undo log.
+#[derive(Debug)]
+struct UndoRecord {
+    undo: Undo,
     /// The growth is exact only under a quota, because the key's old value is not loaded otherwise.
     growth: Growth,
-    /// The total size of `previous` in this entry and all earlier entries.
+    /// The total [`Undo::kept_bytes`] of this record and all earlier ones.
     kept_bytes: usize,
 }
 
@@ -309,7 +326,7 @@ struct Growth {
 }
 
 impl Growth {
-    fn of(writes: &[Undo]) -> Self {
+    fn of(writes: &[UndoRecord]) -> Self {
         writes.iter().fold(Self::default(), |sum, undo| sum.plus(undo.growth))
     }
 
@@ -508,7 +525,7 @@ impl DraftState {
         if let Some(earlier) = needs.guesses.get(key) {
             return earlier.clone();
         }
-        let guess = guesser.as_ref().and_then(|guesser| guesser.guess(key, needs.guesses.bytes(), transaction));
+        let guess = guesser.as_mut().and_then(|guesser| guesser.guess(key, needs.guesses.bytes(), transaction));
         let Some(guess) = guess.filter(|guess| is_live(key, guess, header, *now_ms)) else { return Entry::default() };
         needs.guesses.insert(Bytes::copy_from_slice(key), guess.clone());
         guess
@@ -678,8 +695,7 @@ impl DraftState {
         }
         let number = self.next_number();
         self.set_flush_number(Some(number));
-        let previous = previous.map(|version| Entry { version, ..Entry::default() });
-        self.push_undo(InternalKey::Register.key(&[]), previous, Growth::default());
+        self.push_undo(Undo::Flush { previous }, Growth::default());
         true
     }
 
@@ -761,7 +777,7 @@ impl DraftState {
             listings.note_write(&key);
         }
         let previous = self.batch.changes.insert(key.clone(), entry);
-        self.push_undo(key, previous, growth);
+        self.push_undo(Undo::Write { key, previous }, growth);
         version
     }
 
@@ -781,15 +797,13 @@ impl DraftState {
             self.batch.failure.get_or_insert(Failure::TooManyNotifications);
             return;
         }
-        let previous = Entry { version: self.batch.notifications.len() as u64, ..Entry::default() };
-        self.push_undo(Bytes::from_static(NOTIFICATIONS_KEY), Some(previous), Growth::default());
+        self.push_undo(Undo::Notification { earlier: self.batch.notifications.len() }, Growth::default());
         self.batch.notifications.push(notification, is_counted);
     }
 
-    fn push_undo(&mut self, key: Bytes, previous: Option<Entry>, growth: Growth) {
-        let size = previous.as_ref().map_or(0, |previous| register::size(&key, previous));
-        let kept_bytes = self.kept_before(self.savepoint()) + size;
-        self.batch.undo.push(Undo { key, previous, growth, kept_bytes });
+    fn push_undo(&mut self, undo: Undo, growth: Growth) {
+        let kept_bytes = self.kept_before(self.savepoint()) + undo.kept_bytes();
+        self.batch.undo.push(UndoRecord { undo, growth, kept_bytes });
     }
 
     fn kept_before(&self, savepoint: usize) -> usize {
@@ -828,16 +842,12 @@ impl DraftState {
 
     pub(super) fn roll_back(&mut self, savepoint: usize) {
         let mut kept_notifications = self.batch.notifications.len();
-        for Undo { key, previous, .. } in self.batch.undo.split_off(savepoint).into_iter().rev() {
-            match previous {
-                Some(previous) if key == NOTIFICATIONS_KEY => {
-                    kept_notifications = usize::try_from(previous.version).unwrap_or(kept_notifications);
-                }
-                _ if InternalKey::of(&key) == Some(InternalKey::Register) => {
-                    self.set_flush_number(previous.map(|previous| previous.version));
-                }
-                Some(previous) => drop(self.batch.changes.insert(key, previous)),
-                None => drop(self.batch.changes.remove(&key)),
+        for record in self.batch.undo.split_off(savepoint).into_iter().rev() {
+            match record.undo {
+                Undo::Write { key, previous: Some(previous) } => drop(self.batch.changes.insert(key, previous)),
+                Undo::Write { key, previous: None } => drop(self.batch.changes.remove(&key)),
+                Undo::Flush { previous } => self.set_flush_number(previous),
+                Undo::Notification { earlier } => kept_notifications = earlier,
             }
         }
         self.batch.notifications.roll_back(kept_notifications);
@@ -850,23 +860,24 @@ impl DraftState {
             return;
         }
         let mut indices: BTreeMap<Bytes, usize> = BTreeMap::new();
-        for Undo { key, previous, growth, .. } in self.batch.undo.split_off(savepoint) {
-            let index = *indices.entry(key.clone()).or_insert(self.batch.undo.len());
+        for UndoRecord { undo, growth, .. } in self.batch.undo.split_off(savepoint) {
+            let end = self.batch.undo.len();
+            let index = undo.key().map_or(end, |key| *indices.entry(key.clone()).or_insert(end));
             match self.batch.undo.get_mut(index) {
                 Some(first) => first.growth = first.growth.plus(growth),
-                None => self.push_undo(key, previous, growth),
+                None => self.push_undo(undo, growth),
             }
         }
     }
 
     /// Iterates over the keys that were written since a savepoint.
     pub(super) fn written_since(&self, savepoint: usize) -> impl Iterator<Item = &Bytes> {
-        self.batch.undo[savepoint..].iter().map(|undo| &undo.key)
+        self.batch.undo[savepoint..].iter().filter_map(|record| record.undo.key())
     }
 
     /// Iterates over the writes since a savepoint, each with its key and the number of bytes that it adds.
     pub(super) fn added_since(&self, savepoint: usize) -> impl Iterator<Item = (&Bytes, i64)> {
-        self.batch.undo[savepoint..].iter().map(|undo| (&undo.key, undo.growth.bytes))
+        self.batch.undo[savepoint..].iter().filter_map(|record| Some((record.undo.key()?, record.growth.bytes)))
     }
 
     /// Checks whether the writes since a savepoint may add keys or bytes.

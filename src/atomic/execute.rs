@@ -7,6 +7,7 @@ use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::env::millis;
 use dynamomini_common::knobs::Knob;
+use dynamomini_coordinator::record_memory::RecordMemory;
 use dynamomini_model::collection::{Cleanup, EncodedValue, Root};
 use dynamomini_model::event_flags::EventFlag;
 use dynamomini_model::internal_key::{InternalKey, PageSource};
@@ -27,6 +28,9 @@ const WRITES_PER_RECORD: u64 = 1024;
 /// The size of the members that one step may free while a snapshot contains them.
 const FREED_IN_SNAPSHOT_BYTES_MAX: usize = 1024 * 1024;
 
+/// Returns the size of a key's record in the local store, or zero if that is unknown. It is only an estimate.
+pub(super) type StoredBytes = Arc<dyn Fn(&[u8]) -> usize + Send + Sync>;
+
 /// The inputs of a transaction other than the keys.
 #[derive(Clone)]
 pub(super) struct Environment {
@@ -36,6 +40,8 @@ pub(super) struct Environment {
     pub(super) default_expiry: Option<u64>,
     /// Whether a snapshot may start while the keys of a `FLUSHDB` have records. Release 0.4.0 would back those keys up.
     pub(super) may_snapshot_after_flush: bool,
+    pub(super) stored_bytes: StoredBytes,
+    pub(super) reply_memory: Arc<RecordMemory>,
 }
 
 /// The state of a native client's write. Each write has two bits in a record of the kind `ClientWrites`.

@@ -4,7 +4,7 @@
 //! A transaction takes this path:
 //!
 //! 1. `sessions` queues it on the node of its client, and `delivery` sends it to an owner as part of a bundle.
-//!    It stays with that owner for as long as the owner reports `progress`.
+//!    The `elector` finds that owner, by the rules of the `election` or those for an `upgrade`.
 //! 2. That owner's `sequencer` runs the waiting bundles as a `batch`. `execute` runs one transaction on the
 //!    `draft` and its `listing`s. Blocking commands stay among the `waiters`, where `renewal` and `parking`
 //!    keep them alive.
@@ -26,6 +26,8 @@ mod completeness;
 mod deferral;
 mod delivery;
 mod draft;
+mod election;
+mod elector;
 mod eviction;
 mod execute;
 mod expire;
@@ -39,7 +41,6 @@ mod memory;
 mod native;
 mod notifications;
 mod parking;
-mod progress;
 mod register;
 mod renewal;
 mod request;
@@ -51,6 +52,7 @@ mod storage;
 mod sweep;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 mod waiters;
 
 use std::sync::Arc;

@@ -169,6 +169,7 @@ impl Renewer {
             wait: Some(Wait { node: self.delivery.coordinator.id, keys: Vec::new(), age_ms: 0, has_blocked: true }),
             transactions: vec![(Transaction::Wait(step), 0)],
             output_max: None,
+            term: None,
         };
         let result = self.delivery.deliver(place, &mut bundle, Instant::now() + timeout + POLL_TIME).await;
         if let Err(error) = &result {

@@ -24,8 +24,6 @@ pub(super) struct Request {
 
 pub(super) enum Response {
     Reply(Result<BundleReply, ServeError>),
-    /// The sequencer keeps losing to another one, and has not run the bundle.
-    Returned(Bundle),
     /// The node has no memory for the reply of the first transaction, which has this size. The bundle has had no effect.
     LacksMemory(Bundle, usize),
 }
@@ -39,13 +37,6 @@ impl Request {
     pub(super) fn respond(&mut self, response: Result<BundleReply, ServeError>) {
         if let Some(sender) = self.respond.take() {
             drop(sender.send(Response::Reply(response)));
-        }
-    }
-
-    /// Returns the bundle, so that it can be passed on to another sequencer.
-    pub(super) fn hand_back(self) {
-        if let Some(sender) = self.respond {
-            drop(sender.send(Response::Returned(self.bundle)));
         }
     }
 

@@ -1,7 +1,7 @@
 //! The task that runs the transactions of one atomic namespace on one of its owners.
 //!
-//! [`Sequencer::run_batch`] is the protocol step. Any owner may run a sequencer at any time: if two of them compete, the
-//! register lets one batch succeed, and the other one runs again.
+//! [`Sequencer::run_batch`] is the protocol step. The owners [elect](super::election) one sequencer, but safety does not
+//! depend on that: if two of them compete, the register lets one batch succeed, and the other one runs again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,10 +11,8 @@ use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::env::millis;
 use dynamomini_common::knobs::Knob;
-use dynamomini_coordinator::consensus::{Fitness, fitness, prefers_another};
 use dynamomini_coordinator::publisher::Receivers;
-use dynamomini_coordinator::{Coordinator, failover, policy};
-use dynamomini_model::types::NodeId;
+use dynamomini_coordinator::{Coordinator, policy};
 use dynamomini_replica::in_flight::WorkGuard;
 use dynamomini_replica::quota::QuotaCheck;
 use dynamomini_replica::stopped_midway;
@@ -27,19 +25,19 @@ use dynamomini_wire::rpc::KeyContext;
 use futures_util::future::OptionFuture;
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
-use rand::RngExt;
+use rand::{Rng, RngExt};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::batch::{BatchRunner, Pause};
 use crate::completeness::{Completeness, LocalAck};
 use crate::deferral::{LargeBatch, Stager};
 use crate::draft::{Draft, DraftState, KeyCount};
-use crate::execute::Environment;
+use crate::elector::Elector;
+use crate::execute::{Environment, StoredBytes};
 use crate::flushed::Flushed;
 use crate::memory::BatchMemory;
 use crate::notifications::{Awaited, Publication};
-use crate::progress::ActiveBundles;
 use crate::register::Register;
 use crate::request::{Request, Response};
 use crate::space::{Space, SpaceMonitor};
@@ -55,8 +53,9 @@ const APPLY_DELAY: Duration = Duration::from_millis(50);
 const IDLE_REGISTER_BYTES_MAX: usize = 16 * 1024;
 /// The size up to which a batch loads keys that only its later transactions need.
 const READ_AHEAD_BYTES: usize = 8 * 1024 * 1024;
-/// Once a batch has loaded this much, each further step counts as progress.
-const LONG_LOAD_BYTES: usize = 1024 * 1024;
+/// A batch is announced as long once it has loaded or changed this much, or has run transactions for this time.
+const LONG_BATCH_BYTES: usize = 1024 * 1024;
+const LONG_RUN_TIME: Duration = Duration::from_millis(50);
 /// The number of keys from which freeing the needs of a load would hold up the network threads.
 const MANY_KEYS: usize = 10_000;
 /// The time that a batch gets at least, in replica timeouts.
@@ -102,9 +101,12 @@ pub(super) struct Sequencer {
     place: Arc<Place>,
     /// Receives the root keys of collections that may have been deleted.
     orphans: mpsc::Sender<(Arc<Place>, Bytes)>,
-    progress: Arc<ActiveBundles>,
-    draft: Arc<Draft>,
-    batch: Arc<Mutex<BatchRunner>>,
+    elector: Arc<Elector>,
+    draft: DraftState,
+    runner: BatchRunner,
+    /// Holds `draft` while transactions run.
+    lent_draft: Arc<Draft>,
+    stored_bytes: StoredBytes,
     /// The context of the register in `draft`, or `None` if the register must be read.
     context: Option<KeyContext>,
     unapplied: Option<Unapplied>,
@@ -126,19 +128,17 @@ pub(super) struct Sequencer {
 impl Sequencer {
     pub(super) fn new(
         coordinator: Arc<Coordinator>,
-        place: Arc<Place>,
+        elector: Arc<Elector>,
         orphans: mpsc::Sender<(Arc<Place>, Bytes)>,
-        progress: Arc<ActiveBundles>,
     ) -> Self {
+        let place = elector.place.clone();
         let interpreter = coordinator.interpreter.get().cloned();
         let stored_bytes = {
             let coordinator = coordinator.clone();
             let keyspace = place.keyspace.clone();
             move |key: &[u8]| coordinator.replica.known_bytes(&coordinator.locator.locate(&keyspace, key).storage_key)
         };
-        let rng = coordinator.env.rng("sequencer");
-        let batch = BatchRunner::new(rng, interpreter, Box::new(stored_bytes), coordinator.reply_memory.clone());
-        let batch = Arc::new(Mutex::new(batch));
+        let runner = BatchRunner::new(coordinator.env.rng("sequencer").next_u64(), interpreter);
         let Place { namespace, keyspace, register } = &*place;
         let completeness =
             Completeness::new(coordinator.clone(), namespace.clone(), keyspace.clone(), register.position);
@@ -146,9 +146,11 @@ impl Sequencer {
             coordinator,
             place,
             orphans,
-            progress,
-            draft: Arc::default(),
-            batch,
+            elector,
+            draft: DraftState::default(),
+            runner,
+            lent_draft: Arc::default(),
+            stored_bytes: Arc::new(stored_bytes),
             context: None,
             unapplied: None,
             staged: None,
@@ -169,21 +171,24 @@ impl Sequencer {
         let mut expiry_due = Instant::now();
         loop {
             let now = Instant::now();
-            let awaited = self.stager.resume_if_ready(&mut self.batch.lock(), now);
-            let key_expires_in = self.batch.lock().waiters.wake_expired_keys(env.wall_ms());
-            let has_work = {
-                let batch = &mut *self.batch.lock();
-                while let Ok(request) = inbox.try_recv() {
-                    batch.push(request, now);
-                }
-                if expiry_due <= now {
-                    batch.waiters.remove_expired(now);
-                    expiry_due = now + EXPIRY_INTERVAL;
-                }
-                batch.waiters.parking.report_ended();
-                let is_renewed = std::mem::take(&mut batch.waiters.parking.is_renewed);
-                batch.has_work() || is_renewed && last_batch + CONFIRM_INTERVAL <= now
-            };
+            let awaited = self.stager.resume_if_ready(&mut self.runner, now);
+            let key_expires_in = self.runner.waiters.wake_expired_keys(env.wall_ms());
+            while let Ok(request) = inbox.try_recv() {
+                self.runner.push(request, now);
+            }
+            if expiry_due <= now {
+                self.runner.waiters.remove_expired(now);
+                expiry_due = now + EXPIRY_INTERVAL;
+            }
+            let is_renewed = std::mem::take(&mut self.runner.waiters.parking.is_renewed);
+            let mut has_work = self.runner.has_work() || is_renewed && last_batch + CONFIRM_INTERVAL <= now;
+            // A sequencer that has been replaced still stores its chosen changes, but starts no batch.
+            if !self.elector.is_sequencer() {
+                self.runner.fail(&replaced());
+                self.is_bloated = false;
+                has_work = false;
+            }
+            self.runner.waiters.parking.report_ended();
             if self.applying.as_ref().is_some_and(|applying| !applying.is_empty()) {
                 self.finish_applying_or_log().await;
             }
@@ -200,7 +205,7 @@ impl Sequencer {
             tokio::select! {
                 biased;
                 request = inbox.recv() => match request {
-                    Some(request) => self.batch.lock().push(request, Instant::now()),
+                    Some(request) => self.runner.push(request, Instant::now()),
                     None => return,
                 },
                 () = self.finish_applying_or_log(), if self.applying.is_some() => {}
@@ -213,13 +218,9 @@ impl Sequencer {
         }
     }
 
-    /// Checks whether to rewrite the register without its stored changes. An owner that has only stood in for the preferred
-    /// one does not, because its round would abort those of that owner's sequencer.
+    /// Checks whether to rewrite the register without its stored changes.
     fn should_shrink(&self) -> bool {
-        let Self { coordinator, place, .. } = self;
-        self.is_bloated
-            && self.draft.lock().register.unapplied.is_empty()
-            && !prefers_another(coordinator, place.owners(&coordinator.view()).read)
+        self.is_bloated && self.draft.register.unapplied.is_empty()
     }
 
     /// Runs one batch, and responds to its requests or queues them again.
@@ -227,9 +228,8 @@ impl Sequencer {
         let started = Instant::now();
         let meters = self.coordinator.meters.clone();
         let fence_count = self.coordinator.replica.fence_count();
-        let reads_register = self.context.is_none();
         let result = self.run_batch(inbox).await;
-        self.draft.lock().batch.memory = BatchMemory::default();
+        self.draft.batch.memory = BatchMemory::default();
         if !matches!(result, Ok(Ending::Committed)) {
             // Without the register, nothing is known about the other keys.
             self.context = None;
@@ -240,29 +240,21 @@ impl Sequencer {
         match result {
             Ok(Ending::Deferred) => {
                 coverage::reached(Branch::AtomicBatchDeferred);
-                let batch = &mut *self.batch.lock();
-                batch.defer(Instant::now());
-                for request in &batch.deferred {
-                    self.progress.exempt(request.bundle.id(), request.deadline);
-                }
+                self.runner.defer(Instant::now());
             }
             Ok(Ending::Committed) => {
                 self.conflicts = 0;
                 meters.atomic_batches.increment();
-                meters.atomic_transactions.count(self.batch.lock().commit());
+                meters.atomic_transactions.count(self.runner.commit());
             }
             Err(ServeError::Condition(_)) => {
                 coverage::reached(Branch::AtomicBatchRepeated);
                 tracing::debug!(namespace = %self.place.namespace, "another sequencer has changed the register; will retry");
                 meters.atomic_conflicts.increment();
-                self.batch.lock().retry(Instant::now());
-                self.batch.lock().drop_abandoned();
-                // A register from an earlier batch may have been replaced long ago. Otherwise, another sequencer is running
-                // now. It can win every time, so the requests must not wait for this one.
-                if reads_register {
-                    self.coordinator.mark_contended(&self.place.register);
-                    self.batch.lock().hand_back();
-                }
+                self.runner.retry(Instant::now());
+                self.runner.drop_abandoned();
+                // One of the two sequencers has missed a term.
+                self.elector.announce();
                 self.conflicts += 1;
                 if self.conflicts > 1 {
                     let factor =
@@ -270,16 +262,16 @@ impl Sequencer {
                     sleep(started.elapsed().min(self.coordinator.timeouts.replica / 4).mul_f64(factor)).await;
                 }
             }
-            // A fence voids the acknowledgements that the batch was collecting. After an error, the senders would start
-            // another sequencer, which could only compete with this one.
+            // A fence voids the acknowledgements that the batch was collecting. Running it again is quicker than
+            // failing its bundles, whose senders would poll the owners before they repeat them.
             Err(ServeError::Unavailable(_)) if self.coordinator.replica.fence_count() != fence_count => {
                 coverage::reached(Branch::AtomicBatchFenced);
-                self.batch.lock().retry(Instant::now());
-                self.batch.lock().drop_abandoned();
+                self.runner.retry(Instant::now());
+                self.runner.drop_abandoned();
             }
             Err(error) => {
                 tracing::debug!(namespace = %self.place.namespace, %error, "failed to complete a batch");
-                self.batch.lock().fail(&error);
+                self.runner.fail(&error);
             }
         }
     }
@@ -294,7 +286,7 @@ impl Sequencer {
         );
         let coordinator = self.coordinator.clone();
         let earliest = Instant::now() + BATCH_TIMEOUTS_MIN * coordinator.timeouts.replica;
-        let deadline = self.batch.lock().queue.iter().map(|request| request.deadline).fold(earliest, Instant::max);
+        let deadline = self.runner.queue.iter().map(|request| request.deadline).fold(earliest, Instant::max);
         let mut storage = Storage::open(&coordinator, &self.place, coordinator.in_flight.begin(), deadline)?;
 
         // This comes first, because reading the register may have to complete a write on full owners.
@@ -309,23 +301,23 @@ impl Sequencer {
                 let mut register = value.as_ref().map_or_else(|| Ok(Register::default()), Register::decode)?;
                 self.resolve(&storage, &mut register).await?;
                 self.repeat_notifications(&register)?;
-                if !register.has_all_of(&self.draft.lock().register) {
+                if !register.has_all_of(&self.draft.register) {
                     self.completeness.reset();
                 }
-                *self.draft.lock() = DraftState::new(register);
-                self.batch.lock().waiters.wake_all();
+                self.draft = DraftState::new(register);
+                self.runner.waiters.wake_all();
                 context
             }
         };
         storage.completeness = Some(self.completeness.clone());
         self.completeness.compare_if_due();
 
-        let unapplied_bytes = self.draft.lock().register.unapplied.bytes();
-        let space = space.for_batch(self.batch.lock().may_remove(), unapplied_bytes);
-        self.batch.lock().space = space;
+        let unapplied_bytes = self.draft.register.unapplied.bytes();
+        let space = space.for_batch(self.runner.may_remove(), unapplied_bytes);
+        self.runner.space = space;
         let environment = self.begin(&storage, space)?;
         if space != Space::Full {
-            leases::expire(&mut self.draft.lock().batch.header, environment.now_ms);
+            leases::expire(&mut self.draft.batch.header, environment.now_ms);
         }
         loop {
             let prefers_disk = storage.is_disk_faster(last_read_time);
@@ -333,32 +325,28 @@ impl Sequencer {
                 Pause::Done => break,
                 Pause::Load { required } => {
                     let started = Instant::now();
-                    if self.draft.lock().batch.transaction.has_run_long() {
-                        // Another owner would have to repeat the script as well as the load.
-                        let progress = self.progress.clone();
-                        let place = self.place.clone();
-                        Box::pin(progress.during(&place.namespace, self.load(&storage, required))).await?;
-                    } else {
-                        self.load(&storage, required).await?;
-                    }
+                    self.load(&storage, required).await?;
                     last_read_time = started.elapsed();
-                    if fitness(&coordinator, coordinator.id) == Fitness::Healthy {
-                        self.progress.record_load(&self.place.namespace, last_read_time);
-                    }
                 }
-                Pause::Probe(node) => self.probe(node).await,
+                Pause::Probe(node) => {
+                    let is_running = Box::pin(self.elector.is_running(node)).await;
+                    self.runner.responsive.insert(node, is_running);
+                }
                 Pause::RefreshUsage => Box::pin(self.refresh_usage(&storage)).await?,
             }
-            if self.draft.lock().batch.loaded_bytes > LONG_LOAD_BYTES {
-                self.progress.record(&self.place.namespace);
+            if self.draft.batch.loaded_bytes > LONG_BATCH_BYTES || self.draft.batch.transaction.has_run_long() {
+                self.elector.announce_long_batch();
             }
+        }
+        if self.draft.batch.bytes() > LONG_BATCH_BYTES {
+            self.elector.announce_long_batch();
         }
 
         // The register cannot be written while the owners are full. Any changes were caused by reads, such as an expiry,
         // so discard them. The context stays unset, which makes the next batch start with a new draft.
         if space == Space::Full {
             self.is_bloated = false;
-            if self.draft.lock().is_changed() {
+            if self.draft.is_changed() {
                 self.unapplied = None;
                 self.applying = None;
                 return self.confirm(&storage).await.map(|_| Ending::Committed);
@@ -366,14 +354,20 @@ impl Sequencer {
         }
 
         let notifications = self.record_notifications(&storage, space).await?;
-        let is_changed = self.draft.lock().is_changed();
+        let is_changed = self.draft.is_changed();
         let context = if is_changed || self.should_shrink() {
             debug_assert_ne!(space, Space::Full, "a failed write of the register would block reads");
             let mut staged = None;
             if self.should_stage(&storage, space) {
                 let run_time = storage.scope.arrived.elapsed();
-                let large = LargeBatch { storage: &storage, draft: &self.draft, batch: &self.batch, inbox, run_time };
-                staged = self.progress.during(&self.place.namespace, Box::pin(self.stager.stage(large))).await?;
+                let large = LargeBatch {
+                    storage: &storage,
+                    changes: &self.draft.batch.changes,
+                    runner: &self.runner,
+                    inbox,
+                    run_time,
+                };
+                staged = Box::pin(self.stager.stage(large)).await?;
                 if staged.is_none() {
                     return Ok(Ending::Deferred);
                 }
@@ -398,24 +392,24 @@ impl Sequencer {
 
     /// Numbers the notifications of a complete batch, and adds their record to its changes.
     async fn record_notifications(
-        &self,
+        &mut self,
         storage: &Storage,
         space: Space,
     ) -> Result<Option<(Publication, Vec<Awaited>)>, ServeError> {
-        let (notifications, awaited) = std::mem::take(&mut self.draft.lock().batch.notifications).into_parts();
+        let (notifications, awaited) = std::mem::take(&mut self.draft.batch.notifications).into_parts();
         if notifications.is_empty() {
             return Ok(None);
         }
         debug_assert_ne!(space, Space::Full, "a batch that cannot be written has no notifications");
         let key = Publication::key();
-        let cached = self.draft.lock().peek(&key).cloned();
+        let cached = self.draft.peek(&key).cloned();
         let earlier = match cached {
             Some(entry) => entry,
             None => Box::pin(storage.read_record(&key)).await?.0,
         };
         let previous = earlier.value.as_ref().map(Publication::decode).transpose()?.map_or(0, |earlier| earlier.last);
 
-        let draft = &mut *self.draft.lock();
+        let draft = &mut self.draft;
         let last = draft.next_number() + notifications.len() as u64 - 1;
         draft.batch.header.number = last;
         let publication = Publication { previous, last, notifications };
@@ -452,13 +446,13 @@ impl Sequencer {
 
     /// Delays the responses to the bundles with messages until the other nodes have received those messages. A client's
     /// next message, which may come from another node's log, then cannot overtake them.
-    fn respond_after_delivery(&self, awaited: &[Awaited], receivers: Vec<Receivers>) {
+    fn respond_after_delivery(&mut self, awaited: &[Awaited], receivers: Vec<Receivers>) {
         debug_assert_eq!(awaited.len(), receivers.len(), "each message has a future");
         let mut receivers = receivers.into_iter();
         let bundle = |awaited: &Awaited| (awaited.source.session, awaited.source.sequence);
         for messages in awaited.chunk_by(|one, next| bundle(one) == bundle(next)) {
             let receivers = receivers.by_ref().take(messages.len()).collect();
-            let Some((respond, mut outcomes)) = self.batch.lock().take_response(messages[0].source) else { continue };
+            let Some((respond, mut outcomes)) = self.runner.take_response(messages[0].source) else { continue };
             let messages = messages.to_vec();
             self.coordinator.env.spawn("atomic-publish", async move {
                 notifications::add_receivers(&mut outcomes, &messages, receivers).await;
@@ -485,7 +479,7 @@ impl Sequencer {
     /// Checks whether the batch's changes should go into a staged record.
     fn should_stage(&self, storage: &Storage, space: Space) -> bool {
         // An owner without memory may reject the new key of the record, whereas it has the register already.
-        exceeds_register(storage, self.draft.lock().batch.changes.bytes()) && space == Space::Available
+        exceeds_register(storage, self.draft.batch.changes.bytes()) && space == Space::Available
     }
 
     /// Replaces the register with the result of the batch, if it is unchanged. `staged` holds the batch's changes.
@@ -500,18 +494,18 @@ impl Sequencer {
             staged.is_some() && draft.register.reference.is_some()
                 || exceeds_register(storage, draft.register.carried_bytes())
         };
-        if is_crowded(&self.draft.lock()) {
+        if is_crowded(&self.draft) {
             self.finish_applying_or_log().await;
-            if is_crowded(&self.draft.lock()) {
+            if is_crowded(&self.draft) {
                 self.flush(storage).await?;
             }
         }
-        if !self.draft.lock().batch.header.snapshots.is_empty() {
-            Box::pin(before_images::store(storage, &self.draft, self.coordinator.timeouts.replica)).await?;
+        if !self.draft.batch.header.snapshots.is_empty() {
+            Box::pin(before_images::store(storage, &mut self.draft, self.coordinator.timeouts.replica)).await?;
         }
 
         let value = {
-            let draft = self.draft.lock();
+            let draft = &self.draft;
             // A header must identify one state, so the numbers of undone changes are not stored on their own.
             let header = if draft.is_changed() { &draft.batch.header } else { &draft.register.header };
             match &staged {
@@ -526,7 +520,7 @@ impl Sequencer {
         self.is_bloated = has_reference || value.len() > Knob::RegisterSize.size(IDLE_REGISTER_BYTES_MAX);
         let context = self.write_register(storage, value, context).await?;
         if let Some(record) = staged {
-            self.draft.lock().register.reference = Some(record.reference);
+            self.draft.register.reference = Some(record.reference);
             self.stager.on_chosen(&record);
             self.staged = Some(record);
         }
@@ -546,22 +540,21 @@ impl Sequencer {
             Err(error) => error,
         };
         let has_new_layout = self.coordinator.view().version() > storage.view.version();
-        // Any other sequencer would have to complete the proposal too, so the senders should stay.
-        let repetition = self.progress.during(&self.place.namespace, storage.write_register(request, value, context));
+        let repetition = storage.write_register(request, value, context);
         Box::pin(resume_write(error, has_new_layout, repetition)).await
     }
 
     /// Ends a batch whose register was chosen or confirmed, and schedules the work that follows from it.
     fn commit_draft(&mut self, storage: &Storage) {
-        let batch = self.draft.lock().commit();
-        self.draft.lock().drop_cache_if_short(&self.coordinator.replica.headroom);
+        let batch = self.draft.commit();
+        self.draft.drop_cache_if_short(&self.coordinator.replica.headroom);
 
         // A quota is enforced with the counts of the records, so they should not lag.
         let mut due = Instant::now() + if batch.quota.is_some() { Duration::ZERO } else { APPLY_DELAY };
         if let Some(earlier) = self.unapplied.take() {
             due = due.min(earlier.due);
         }
-        if !self.draft.lock().register.unapplied.is_empty() {
+        if !self.draft.register.unapplied.is_empty() {
             self.unapplied = Some(Unapplied { guard: storage.scope.work.clone(), due });
         }
 
@@ -578,69 +571,89 @@ impl Sequencer {
     async fn confirm(&self, storage: &Storage) -> Result<KeyContext, ServeError> {
         let (value, context) = storage.read_register().await?;
         let header = value.as_ref().map_or_else(|| Ok(RegisterHeader::default()), RegisterHeader::decode)?;
-        if header != self.draft.lock().register.header {
+        if header != self.draft.register.header {
             return Err(ServeError::Condition("another sequencer has changed the register".to_owned()));
         }
         Ok(context)
     }
 
     /// Starts a batch in the draft.
-    fn begin(&self, storage: &Storage, space: Space) -> Result<Environment, ServeError> {
-        let Self { coordinator, place, .. } = self;
-        let view = &storage.view;
+    fn begin(&mut self, storage: &Storage, space: Space) -> Result<Environment, ServeError> {
+        let Storage { coordinator, place, view, .. } = storage;
         let now_ms = coordinator.env.wall_ms();
         let policy = policy(view, &place.namespace)?;
         let quota = coordinator.replica.quota_check(&place.register.storage_key.key);
         // To know its growth, a write must load the old value. A cache that can evict is spared that.
         let growth_quota = quota.clone().filter(QuotaCheck::limits_growth);
-        self.draft.lock().begin(now_ms, growth_quota, view.catalog().quota(&place.namespace).eviction.is_lru());
+        self.draft.begin(now_ms, growth_quota, view.catalog().quota(&place.namespace).eviction.is_lru());
         // Publishing needs a write of the register.
         if space != Space::Full {
-            let notifications = &mut self.draft.lock().batch.notifications;
+            let notifications = &mut self.draft.batch.notifications;
             notifications.accepts_messages = true;
             notifications.event_flags = view.catalog().keyspace_events;
         }
 
-        self.draft.lock().batch.memory = BatchMemory::new(coordinator.replica.headroom.clone());
-        self.batch.lock().quota = quota;
-        self.batch.lock().responsive.insert(coordinator.id, true);
+        self.draft.batch.memory = BatchMemory::new(coordinator.replica.headroom.clone());
+        self.runner.quota = quota;
+        self.runner.responsive.insert(coordinator.id, true);
 
         let default_expiry = policy.ttl.map(|ttl| now_ms.saturating_add(millis(ttl)));
-        let has_flush = self.draft.lock().register.header.flush_number().is_some();
+        let has_flush = self.draft.register.header.flush_number().is_some();
         let may_snapshot_after_flush =
             has_flush && view.others().all(|member| coordinator.peer(member).is_newer_than_0_4());
         Ok(Environment {
-            draft: self.draft.clone(),
+            draft: self.lent_draft.clone(),
             interpreter: coordinator.interpreter.get().cloned(),
             now_ms,
             default_expiry,
             may_snapshot_after_flush,
+            stored_bytes: self.stored_bytes.clone(),
+            reply_memory: coordinator.reply_memory.clone(),
         })
     }
 
+    /// Runs transactions until the batch is complete or needs something.
     async fn run_transactions(
-        &self,
+        &mut self,
         environment: &Environment,
         prefers_disk: bool,
         deadline: Instant,
     ) -> Result<Pause, ServeError> {
-        let is_on_worker = prefers_disk || self.batch.lock().is_expensive(environment);
-        {
-            // Most batches find all their keys without guesses, and would only read the local records twice.
-            let batch = &mut self.draft.lock().batch;
-            if is_on_worker || batch.loaded_bytes > 0 {
-                let Self { coordinator, place, .. } = self;
-                let records = LocalRecords::new(coordinator.clone(), place.clone(), is_on_worker, prefers_disk);
-                batch.guesser = Some(Box::new(records));
+        let has_loaded = self.draft.batch.loaded_bytes > 0;
+        let is_on_worker = prefers_disk || self.runner.is_expensive(environment, self.draft.batch.loaded_bytes);
+        // Most batches find all their keys without guesses, and would only read the local records twice.
+        if is_on_worker || has_loaded {
+            let records = LocalRecords::new(self.coordinator.clone(), self.place.clone(), is_on_worker, prefers_disk);
+            self.draft.batch.guesser = Some(Box::new(records));
+        }
+
+        std::mem::swap(&mut self.draft, &mut environment.draft.lock());
+        let pause = if is_on_worker {
+            self.run_on_worker(environment, deadline).await
+        } else {
+            Ok(self.runner.run(environment))
+        };
+        std::mem::swap(&mut self.draft, &mut environment.draft.lock());
+        pause
+    }
+
+    async fn run_on_worker(&mut self, environment: &Environment, deadline: Instant) -> Result<Pause, ServeError> {
+        // The job only borrows the runner, whose requests must get their responses even if the job never starts.
+        let runner = Arc::new(Mutex::new(std::mem::take(&mut self.runner)));
+        let job = {
+            let runner = runner.clone();
+            let environment = environment.clone();
+            move || runner.lock().run(&environment)
+        };
+        let mut run = std::pin::pin!(self.coordinator.run_scripts(deadline, job));
+        let pause = loop {
+            match timeout(LONG_RUN_TIME, &mut run).await {
+                Ok(pause) => break pause,
+                Err(_) => self.elector.announce_long_batch(),
             }
-        }
-        if !is_on_worker {
-            return Ok(self.batch.lock().run(environment));
-        }
-        let batch = self.batch.clone();
-        let environment = environment.clone();
-        let run = self.coordinator.run_scripts(deadline, move || batch.lock().run(&environment));
-        self.progress.during(&self.place.namespace, run).await
+        };
+        self.runner = std::mem::take(&mut runner.lock());
+        pause
     }
 
     /// Waits until the node has counted the changes of the earlier batches, and gives the batch the new usage.
@@ -650,7 +663,7 @@ impl Sequencer {
         replica.wait_for_usage().await;
 
         let quota = replica.quota_check(&self.place.register.storage_key.key);
-        let mut draft = self.draft.lock();
+        let draft = &mut self.draft;
         draft.set_quota(quota.filter(QuotaCheck::limits_growth));
         draft.is_usage_stale = false;
         Ok(())
@@ -658,7 +671,7 @@ impl Sequencer {
 
     /// Provides what the draft needs. Only the first `required` keys are certain to be used.
     async fn load(&mut self, storage: &Storage, required: usize) -> Result<(), ServeError> {
-        let mut needs = std::mem::take(&mut self.draft.lock().batch.needs);
+        let mut needs = std::mem::take(&mut self.draft.batch.needs);
         let keys = needs.take_keys();
         debug_assert!(required <= keys.len(), "looking ahead only adds keys");
         self.completeness.on_load(!needs.listings.is_empty());
@@ -667,16 +680,16 @@ impl Sequencer {
             self.flush(storage).await?;
         }
         // A listing at a later time would omit keys that the batch's transactions can still read.
-        let now_ms = self.draft.lock().batch.now_ms;
+        let now_ms = self.draft.batch.now_ms;
         if needs.key_count {
-            let is_first_attempt = self.draft.lock().batch.key_count == KeyCount::Unknown;
+            let is_first_attempt = self.draft.batch.key_count == KeyCount::Unknown;
             let count = Box::pin(storage.count(now_ms, is_first_attempt)).await?;
-            self.draft.lock().batch.key_count = count.map_or(KeyCount::Slow, KeyCount::Exact);
+            self.draft.batch.key_count = count.map_or(KeyCount::Slow, KeyCount::Exact);
         }
-        let flushed = Flushed::new(self.draft.lock().register.header.flush_number());
+        let flushed = Flushed::new(self.draft.register.header.flush_number());
         for ((prefix, cursor), count) in std::mem::take(&mut needs.listings) {
             let buckets = storage.list(&prefix, cursor, count, now_ms, &flushed).await?;
-            let mut draft = self.draft.lock();
+            let draft = &mut self.draft;
             draft.load_listing(self.coordinator.locator, &self.place.keyspace, prefix, buckets);
             if draft.batch.loaded_bytes > Knob::TransactionSize.size(limits::ATOMIC_LOADED_BYTES_MAX) {
                 break;
@@ -684,7 +697,7 @@ impl Sequencer {
         }
 
         // Even without memory, each load makes progress, because a removal must complete.
-        let unconditional_bytes = self.draft.lock().batch.loaded_bytes + Knob::TransactionSize.size(READ_AHEAD_BYTES);
+        let unconditional_bytes = self.draft.batch.loaded_bytes + Knob::TransactionSize.size(READ_AHEAD_BYTES);
         let headers = &needs.headers;
         let read = |key: Bytes| async move {
             let found = if headers.contains(&key) {
@@ -700,7 +713,7 @@ impl Sequencer {
                 Err(_) if index >= required => break,
                 read => read?,
             };
-            let mut draft = self.draft.lock();
+            let draft = &mut self.draft;
             let has_memory = draft.batch.memory.count_load(register::size(&key, &found.entry), index < required);
             let has_room = if found.omitted_bytes == 0 {
                 draft.load(key, found.entry, is_inherited)
@@ -715,8 +728,7 @@ impl Sequencer {
             };
             let may_continue = has_memory || index + 1 < required && draft.batch.loaded_bytes <= unconditional_bytes;
             if !has_room || !may_continue || draft.batch.loaded_bytes > limit {
-                drop(draft);
-                self.batch.lock().is_closed |= !has_room && index < required;
+                self.runner.is_closed |= !has_room && index < required;
                 break;
             }
         }
@@ -728,18 +740,12 @@ impl Sequencer {
         Ok(())
     }
 
-    /// Finds out whether a node still responds.
-    async fn probe(&self, node: NodeId) {
-        let is_responsive = failover::probe(&self.coordinator, node).await;
-        self.batch.lock().responsive.insert(node, is_responsive);
-    }
-
     /// Starts storing the register's changes as records in the background, if they are due.
     fn apply_if_due(&mut self, now: Instant) {
         if self.applying.is_some() {
             return;
         }
-        let is_large = self.draft.lock().register.unapplied.bytes() >= Knob::RegisterSize.size(APPLY_BYTES);
+        let is_large = self.draft.register.unapplied.bytes() >= Knob::RegisterSize.size(APPLY_BYTES);
         if let Some(unapplied) = self.unapplied.take_if(|unapplied| is_large || unapplied.due <= now) {
             self.start_applying(unapplied.guard);
         }
@@ -748,7 +754,7 @@ impl Sequencer {
     fn start_applying(&mut self, work: WorkGuard) {
         debug_assert!(self.applying.is_none(), "one task at a time stores changes");
         let changes: Changes =
-            self.draft.lock().register.unapplied.iter().map(|(key, entry)| (key.clone(), entry.clone())).collect();
+            self.draft.register.unapplied.iter().map(|(key, entry)| (key.clone(), entry.clone())).collect();
         if changes.is_empty() {
             return;
         }
@@ -776,7 +782,7 @@ impl Sequencer {
         let Applied { changes: applied, local_ack } =
             applied.map_err(|_| ServeError::Unavailable(stopped_midway().to_string()))??;
         self.completeness.on_applied(local_ack);
-        let mut draft = self.draft.lock();
+        let draft = &mut self.draft;
         draft.mark_applied(&applied);
         // The task has taken all changes of the register. It has thus unpacked the record, unless it is older.
         if draft
@@ -800,7 +806,7 @@ impl Sequencer {
     /// Stores the register's changes as records.
     async fn flush(&mut self, storage: &Storage) -> Result<(), ServeError> {
         self.finish_applying_or_log().await;
-        if self.draft.lock().register.unapplied.is_empty() {
+        if self.draft.register.unapplied.is_empty() {
             return Ok(());
         }
         let work = match self.unapplied.take() {
@@ -814,6 +820,11 @@ impl Sequencer {
         self.start_applying(work);
         self.finish_applying().await
     }
+}
+
+/// Returns the error for a bundle whose sequencer the owners have replaced.
+pub(super) fn replaced() -> ServeError {
+    ServeError::Unavailable("the owners of the atomic namespace have chosen another sequencer".to_owned())
 }
 
 /// Handles a write of the register that has failed with `error`, and repeats it if a new layout has stopped it halfway. The next

@@ -26,13 +26,15 @@ use dynamomini_model::types::{Namespace, NodeId};
 use dynamomini_placement::view::{Atomicity, ClusterView};
 use dynamomini_wire::atomic::{Bundle, BundleId, BundleReply, Outcome, Output, Relay, Transaction, Wait};
 use dynamomini_wire::blob::Blob;
+use dynamomini_wire::election::{OwnerQuery, OwnerReport};
 use dynamomini_wire::error::ServeError;
 use parking_lot::Mutex;
 use rand::Rng;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::delivery::{Delivery, POLL_TIME};
+use crate::delivery::{Delivery, POLL_TIME, final_error};
+use crate::election::offers_to_resign;
 use crate::limits;
 use crate::renewal::Renewer;
 use crate::storage::Place;
@@ -156,7 +158,7 @@ struct Queued {
     client: u64,
     transaction: Transaction,
     deadline: Instant,
-    /// The further time for a transaction that has started by its deadline, as long as its sequencer makes progress.
+    /// The further time for a transaction that has started by its deadline.
     overtime: Duration,
     respond: oneshot::Sender<Outcome>,
     /// The size that a sequencer has reported when it withheld the transaction.
@@ -224,12 +226,19 @@ impl AtomicNamespaces {
         {
             *output_max = window.max(SMALL_BYTES_MAX).min(*output_max);
         }
-        self.delivery.serve(&place, bundle, sender, deadline).await
+        self.delivery.serve(&place, bundle, deadline).await
     }
 
-    /// Checks whether the sender of a bundle should keep waiting for this node.
+    /// Serves another node's query about the sequencer.
+    pub async fn serve_query(&self, query: OwnerQuery) -> Result<OwnerReport, ServeError> {
+        let place = self.with_outbox(&query.namespace, |outbox| outbox.place.clone())?;
+        Ok(self.delivery.elector(&place).serve(query).await)
+    }
+
+    /// Checks whether a sender that runs release 0.4.0 should keep waiting for this node.
     pub fn is_progressing(&self, bundle: &BundleId) -> bool {
-        self.delivery.progress.includes(bundle)
+        let place = self.with_outbox(&bundle.namespace, |outbox| outbox.place.clone());
+        place.is_ok_and(|place| !offers_to_resign(self.delivery.elector(&place).delay()))
     }
 
     fn with_outbox<T>(&self, namespace: &Namespace, f: impl FnOnce(&mut Outbox) -> T) -> Result<T, ServeError> {
@@ -553,16 +562,6 @@ fn next_bundle(place: &Place, session: &mut BundleSession, transactions: Vec<(Tr
         wait: None,
         transactions,
         output_max: None,
-    }
-}
-
-/// Returns the error for a transaction whose last attempt has failed with `error`.
-fn final_error(error: &ServeError, may_have_applied: bool) -> ServeError {
-    if error.may_have_applied() == may_have_applied {
-        error.clone()
-    } else if may_have_applied {
-        ServeError::uncertain(error.bare_reason())
-    } else {
-        ServeError::unavailable(error.bare_reason())
+        term: None,
     }
 }

@@ -1,6 +1,5 @@
 //! A sequencer's access to the register and the records of its namespace.
 
-use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -213,7 +212,9 @@ impl Storage {
             forwarded: None,
             known_values: None,
         };
-        let start = |scope, respond| consensus::run(&self.coordinator, submission, None, scope, respond);
+        // An operation with a sender is never forwarded, so the sequencer proposes it whichever owner is preferred.
+        let sender = Some(self.coordinator.id);
+        let start = |scope, respond| consensus::run(&self.coordinator, submission, sender, scope, respond);
         let Applied::Written { ballot, is_current, .. } = self.scope.borrow().wait_for(start).await? else {
             return Err(ServeError::Internal("a write returned an unexpected result type".to_owned()));
         };
@@ -479,7 +480,7 @@ pub(super) struct LocalRecords {
     /// Whether even the first run of a transaction waits for the disk.
     prefers_disk: bool,
     /// The time for which this run has waited for a Redis server.
-    server_time: Cell<Duration>,
+    server_time: Duration,
 }
 
 impl LocalRecords {
@@ -490,7 +491,7 @@ impl LocalRecords {
         prefers_disk: bool,
     ) -> Self {
         debug_assert!(is_on_worker || !prefers_disk, "a network thread never waits for the disk");
-        Self { coordinator, place, is_on_worker, prefers_disk, server_time: Cell::default() }
+        Self { coordinator, place, is_on_worker, prefers_disk, server_time: Duration::ZERO }
     }
 }
 
@@ -501,7 +502,7 @@ impl std::fmt::Debug for LocalRecords {
 }
 
 impl Guesser for LocalRecords {
-    fn guess(&self, key: &[u8], guessed_bytes: usize, transaction: &TransactionState) -> Option<Entry> {
+    fn guess(&mut self, key: &[u8], guessed_bytes: usize, transaction: &TransactionState) -> Option<Entry> {
         let limit = if self.is_on_worker { GUESSED_BYTES_ON_WORKER } else { GUESSED_BYTES };
         if guessed_bytes >= Knob::TransactionSize.size(limit) {
             return None;
@@ -511,11 +512,11 @@ impl Guesser for LocalRecords {
         let earlier_runs = transaction.earlier_runs;
         let may_block = self.prefers_disk || self.is_on_worker && earlier_runs >= RUNS_BEFORE_DISK_GUESSES;
         let mut state = replica.peek(&storage_key, may_block);
-        let time_left = transaction.earlier_time.max(SERVER_GUESS_TIME_MIN).saturating_sub(self.server_time.get());
+        let time_left = transaction.earlier_time.max(SERVER_GUESS_TIME_MIN).saturating_sub(self.server_time);
         if state.is_none() && self.is_on_worker && earlier_runs >= RUNS_BEFORE_SERVER_GUESSES && !time_left.is_zero() {
             let started = Instant::now();
             state = replica.peek_at_server(&storage_key, time_left);
-            self.server_time.set(self.server_time.get() + started.elapsed());
+            self.server_time += started.elapsed();
         }
         state.as_ref().map(entry_of)
     }

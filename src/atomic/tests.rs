@@ -13,8 +13,6 @@ use dynamomini_wire::command::{Effect, Inputs, Interpreter, LiveValue, Transacti
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::load::{Lease, LeaseState};
 use dynamomini_wire::script::ScriptRequest;
-use rand::SeedableRng;
-use rand::rngs::StdRng;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -103,11 +101,11 @@ impl Fixture {
             now_ms: 1_000,
             default_expiry: None,
             may_snapshot_after_flush: false,
+            stored_bytes: Arc::new(|key: &[u8]| if key.starts_with(b"bulk") { BULK_BYTES } else { 0 }),
+            reply_memory: RecordMemory::for_rounds(Arc::default()),
         };
-        let stored_bytes = Box::new(|key: &[u8]| if key.starts_with(b"bulk") { BULK_BYTES } else { 0 });
-        let memory = RecordMemory::for_rounds(Arc::default());
         Self {
-            batch: BatchRunner::new(StdRng::seed_from_u64(1), environment.interpreter.clone(), stored_bytes, memory),
+            batch: BatchRunner::new(1, environment.interpreter.clone()),
             environment,
             counters,
             loads: 0,
@@ -195,6 +193,7 @@ fn bundle(session: u64, commands: &[&str]) -> Bundle {
         wait: None,
         transactions,
         output_max: None,
+        term: None,
     }
 }
 
@@ -220,8 +219,8 @@ fn ended(session: u64, count: Option<u8>) -> Result<BundleReply, ServeError> {
 
 fn reply(mut response: oneshot::Receiver<Response>) -> Result<BundleReply, ServeError> {
     match response.try_recv().unwrap() {
-        Response::Reply(reply) => reply.map(BundleReply::into_plain),
-        Response::Returned(_) | Response::LacksMemory(..) => panic!("the bundle was handed back"),
+        Response::Reply(reply) => reply,
+        Response::LacksMemory(..) => panic!("the bundle was returned for lack of memory"),
     }
 }
 
@@ -273,9 +272,9 @@ async fn write_with_a_large_output_is_undone_in_a_shared_bundle() {
 async fn large_command_is_expensive() {
     let mut fixture = Fixture::new();
     drop(fixture.push(bundle(1, &["+a"])));
-    assert!(!fixture.batch.is_expensive(&fixture.environment));
+    assert!(!fixture.batch.is_expensive(&fixture.environment, 0));
     drop(fixture.push(bundle(2, &[&"+".repeat(2 << 20)])));
-    assert!(fixture.batch.is_expensive(&fixture.environment));
+    assert!(fixture.batch.is_expensive(&fixture.environment, 0));
 }
 
 #[tokio::test(start_paused = true)]
@@ -285,17 +284,6 @@ async fn repeated_bundle_gets_recorded_outcomes() {
     // The read after the last change is not recorded, so its sender sends it again.
     assert_eq!(fixture.send(repeated(bundle(1, &["+k", "?k"]))), counts(&[1]));
     assert_eq!(fixture.send(bundle(2, &["?k"])), counts(&[1]));
-}
-
-#[tokio::test(start_paused = true)]
-async fn reply_says_whether_it_is_recorded() {
-    let mut fixture = Fixture::new();
-    let responses = [bundle(1, &["+k"]), bundle(2, &["?k"]), repeated(bundle(3, &["?k"]))].map(|it| fixture.push(it));
-    fixture.run();
-    fixture.commit();
-    let recorded =
-        responses.map(|mut response| matches!(response.try_recv(), Ok(Response::Reply(Ok(BundleReply::Recorded(_))))));
-    assert_eq!(recorded, [true, false, true]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -352,7 +340,7 @@ async fn snapshot_after_flush_needs_upgraded_members() {
     let lease = Lease { number: 0, active_ms: 0, state: LeaseState::Flushing };
     fixture.environment.draft.lock().register.header.leases.push(lease);
     let start = |session| Bundle { transactions: vec![(Transaction::StartSnapshot, 0)], ..bundle(session, &[]) };
-    let outcomes = |reply: Result<BundleReply, ServeError>| match reply.unwrap().into_plain() {
+    let outcomes = |reply: Result<BundleReply, ServeError>| match reply.unwrap() {
         BundleReply::Done(outcomes) => outcomes,
         other => panic!("{other:?}"),
     };

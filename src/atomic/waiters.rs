@@ -189,18 +189,6 @@ impl Waiters {
         self.parking.remove_expired(now);
     }
 
-    /// Removes and hands back the commands that have not blocked yet. The others follow their next renewal.
-    pub(super) fn hand_back_new(&mut self) {
-        let new = self.waiters.iter().filter(|(_, (_, request))| !request.bundle.is_poll());
-        let mut tickets: Vec<Ticket> = new.map(|(_, (ticket, _))| *ticket).collect();
-        tickets.sort_unstable();
-        for ticket in tickets {
-            if let Some(request) = self.remove(ticket.session) {
-                request.hand_back();
-            }
-        }
-    }
-
     /// Removes all waiters. Their senders receive the error.
     pub(super) fn fail_all(&mut self, error: &ServeError) {
         let empty = Self::new(self.interpreter.take(), self.salt);

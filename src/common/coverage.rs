@@ -143,12 +143,12 @@ branches! {
     AtomicWriteDelayed,
     /// A batch ran on the reserves of full owners.
     AtomicReserveUsed,
-    /// A bundle stayed with its owner for more than half of its time, because that owner was making progress.
-    AtomicBundleAwaited,
-    /// An owner that every majority needs got more time after it had missed a probe on a lossy link.
-    AtomicProbeRepeated,
-    /// A bundle got its reply from an owner that its sender had abandoned.
-    AtomicLateReplyUsed,
+    /// The owners replaced a sequencer.
+    AtomicSequencerReplaced,
+    /// An owner passed a bundle on to the sequencer.
+    AtomicBundleRelayed,
+    /// The node of a waiter responded only after the sequencer had asked other owners to probe it.
+    AtomicWaiterProbedIndirectly,
     /// The other clients of a node passed a slow bundle in another session.
     AtomicBundlePassed,
     /// A large transaction was left out of a bundle that other clients were waiting for.

@@ -1,5 +1,5 @@
 //! Decides when to give up on the owner to which a request was forwarded, and which owner is next. This applies to the
-//! [operations on a key](super::forward) and to the bundles of atomic namespaces.
+//! [operations on a key](super::forward). Atomic namespaces use only the probes.
 //!
 //! A slow response does not show whether the owner is busy or gone, and repeating the request at a busy owner would
 //! only add load. A request that can be repeated therefore probes its owner while it waits. It moves on when a probe
@@ -15,23 +15,17 @@ use dynamomini_replica::read_gate::ReadScope;
 use dynamomini_wire::rpc::Request;
 use futures_util::future::BoxFuture;
 use smallvec::SmallVec;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 /// The time between probes, in addition to two round trips. An owner that stops is left within two intervals.
 const PROBE_INTERVAL: Duration = Duration::from_millis(60);
-/// The shortest time between the probes of a long poll. There may be thousands of these requests.
-const POLL_PROBE_INTERVAL: Duration = Duration::from_millis(600);
 
 /// The attempts of one request, which go to its owners in turn.
 #[derive(Debug)]
-pub struct Attempts {
+pub(crate) struct Attempts {
     /// The owners in the order in which they are tried.
     owners: SmallVec<[NodeId; 3]>,
     pub(crate) deadline: Instant,
-    /// Whether an owner that answers its probes gets all of the time, because a script would not finish sooner elsewhere.
-    pub may_run_long: bool,
-    /// The minimum time for an attempt. The current owner keeps the request if the next attempt would get less.
-    pub time_min: Duration,
     /// The number of attempts so far.
     started: u8,
     /// The number of failed attempts that may have had an effect or may still have one.
@@ -39,11 +33,11 @@ pub struct Attempts {
 }
 
 impl Attempts {
-    pub fn new(owners: SmallVec<[NodeId; 3]>, deadline: Instant) -> Self {
-        Self { owners, deadline, may_run_long: false, time_min: Duration::ZERO, started: 0, in_doubt: 0 }
+    pub(crate) fn new(owners: SmallVec<[NodeId; 3]>, deadline: Instant) -> Self {
+        Self { owners, deadline, started: 0, in_doubt: 0 }
     }
 
-    pub fn started(&self) -> u8 {
+    pub(crate) fn started(&self) -> u8 {
         self.started
     }
 
@@ -56,37 +50,22 @@ impl Attempts {
     }
 
     /// Returns the owners that have had no attempt.
-    pub fn untried(&self) -> &[NodeId] {
+    pub(crate) fn untried(&self) -> &[NodeId] {
         self.owners.get(usize::from(self.started)..).unwrap_or_default()
     }
 
-    /// Replaces the order of the remaining attempts. The owners that have had an attempt are left out.
-    pub fn reorder(&mut self, owners: &[NodeId]) {
-        debug_assert_eq!(self.in_doubt, 0, "a second pass repeats the order of the first");
-        self.owners.truncate(usize::from(self.started));
-        for node in owners {
-            if !self.owners.contains(node) {
-                self.owners.push(*node);
-            }
-        }
-    }
-
-    /// Returns the owner and the time limit of the next attempt, or `None` if no owner or no time is left.
+    /// Returns the owner of the next attempt, or `None` if no owner or no time is left.
     ///
     /// If an attempt is in doubt, each owner is tried a second time, because giving up would leave the client without an
     /// answer.
-    pub fn start_next(&mut self, now: Instant) -> Option<(NodeId, TimeLimit)> {
+    pub(crate) fn start_next(&mut self, now: Instant) -> Option<NodeId> {
         let started = usize::from(self.started);
         let passes = if self.in_doubt > 0 { 2 } else { 1 };
         if started >= passes * self.owners.len() || started > 0 && now >= self.deadline {
             return None;
         }
         self.started += 1;
-
-        let is_last = self.deadline.saturating_duration_since(now) < 2 * self.time_min;
-        let limit =
-            if self.may_run_long || is_last { TimeLimit::Unlimited } else { TimeLimit::HalfUntil(self.deadline) };
-        Some((self.owners[started % self.owners.len()], limit))
+        Some(self.owners[started % self.owners.len()])
     }
 
     /// Records that the latest attempt has failed. The last attempt can fail twice: by a timeout, and by its late reply.
@@ -96,20 +75,9 @@ impl Attempts {
     }
 }
 
-/// The time that an owner gets for a request, as long as it responds to probes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TimeLimit {
-    /// Half of the time until this deadline, which leaves the other half to the next owner.
-    HalfUntil(Instant),
-    /// All of the time, because the request would not finish sooner elsewhere.
-    Unlimited,
-    /// Like `Unlimited`, with fewer probes, because the owner holds the request on purpose.
-    LongPoll,
-}
-
 /// The reason to give up on an owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stall {
+pub(crate) enum Stall {
     IgnoredProbe,
     OutOfTime,
 }
@@ -127,7 +95,6 @@ pub(crate) enum Action {
 pub(crate) struct Watchdog {
     pub(crate) node: NodeId,
     is_local: bool,
-    is_long_poll: bool,
     is_probing: bool,
     has_probed: bool,
     slow_at: Option<Instant>,
@@ -138,15 +105,12 @@ pub(crate) struct Watchdog {
 }
 
 impl Watchdog {
-    pub(crate) fn new(node: NodeId, local_node: NodeId, limit: TimeLimit, now: Instant) -> Self {
-        let slow_at = match limit {
-            TimeLimit::HalfUntil(deadline) => Some(now + deadline.saturating_duration_since(now) / 2),
-            TimeLimit::Unlimited | TimeLimit::LongPoll => None,
-        };
+    /// Gives the owner half of the time until the deadline, which leaves the other half to the next owner.
+    pub(crate) fn new(node: NodeId, local_node: NodeId, deadline: Instant, now: Instant) -> Self {
+        let slow_at = Some(now + deadline.saturating_duration_since(now) / 2);
         Self {
             node,
             is_local: node == local_node,
-            is_long_poll: limit == TimeLimit::LongPoll,
             is_probing: false,
             has_probed: false,
             slow_at,
@@ -160,8 +124,7 @@ impl Watchdog {
         if self.is_local {
             return self.slow_at;
         }
-        let is_waiting = self.is_long_poll && !self.is_probing;
-        let probe_at = self.sent_at + if is_waiting { interval.max(POLL_PROBE_INTERVAL) } else { interval };
+        let probe_at = self.sent_at + interval;
         // Every owner gets one interval. The interval grows with the round trip, however, so a later probe of a delayed
         // owner may be due only after the deadline.
         match self.slow_at {
@@ -202,35 +165,19 @@ impl Watchdog {
 
 /// Checks whether the other working owners lack exactly one vote for a majority. Each of them would then wait for this
 /// owner's disk and links too, so moving a slow request there would only add a competitor.
-pub fn is_indispensable(base: &NodeHandles, node: NodeId, owners: &[NodeId], majority: u8) -> bool {
+pub(crate) fn is_indispensable(base: &NodeHandles, node: NodeId, owners: &[NodeId], majority: u8) -> bool {
     let works = |other: NodeId| base.serves(other, ReadScope::Any) && !base.peer(other).seems_stopped();
     let others = owners.iter().filter(|other| **other != node && works(**other)).count();
     base.serves(node, ReadScope::Any) && others + 1 == usize::from(majority)
 }
 
 /// Makes later requests prefer other owners, and returns the error of the abandoned attempt.
-pub fn abandon(base: &NodeHandles, node: NodeId, stall: Stall) -> PeerError {
+pub(crate) fn abandon(base: &NodeHandles, node: NodeId, stall: Stall) -> PeerError {
     base.peers.avoid(node);
     if stall == Stall::IgnoredProbe {
         base.peers.mark_silent(node);
     }
     PeerError { reason: "did not respond in time".into(), maybe_executed: true }
-}
-
-/// Drives a [`Watchdog`] for a request outside the state machine. Completes only with a reason to [`abandon`] the owner.
-pub async fn watch(base: &NodeHandles, node: NodeId, limit: TimeLimit) -> Stall {
-    let mut watchdog = Watchdog::new(node, base.id, limit, Instant::now());
-    while let Some(timer) = watchdog.timer(probe_interval(base, node)) {
-        sleep_until(timer).await;
-        if let Action::Abandon(stall) = watchdog.on_timer(Instant::now(), base.peer(node).activity()) {
-            return stall;
-        }
-        // Few requests take long enough for a probe, so its future should not enlarge all of them.
-        if probe(base, node).await {
-            watchdog.on_probe_response(node);
-        }
-    }
-    std::future::pending().await
 }
 
 pub fn probe_interval(base: &NodeHandles, node: NodeId) -> Duration {
@@ -253,8 +200,7 @@ mod tests {
     const OWNER: NodeId = NodeId(2);
 
     /// Runs a watchdog whose probes `responder` answers. Returns the reason and the time of giving up, if it does.
-    fn run(node: NodeId, limit: TimeLimit, responder: NodeId, start: Instant) -> Option<(Stall, Duration)> {
-        let mut watchdog = Watchdog::new(node, LOCAL, limit, start);
+    fn run(mut watchdog: Watchdog, responder: NodeId, start: Instant) -> Option<(Stall, Duration)> {
         for _ in 0..100 {
             let now = watchdog.timer(PROBE_INTERVAL)?;
             match watchdog.on_timer(now, 0) {
@@ -271,7 +217,7 @@ mod tests {
         for (maybe_applied, expected) in [(false, vec![LOCAL, OWNER]), (true, vec![LOCAL, OWNER, LOCAL, OWNER])] {
             let mut attempts = Attempts::new([LOCAL, OWNER].into_iter().collect(), now + PROBE_INTERVAL);
             let mut tried = Vec::new();
-            while let Some((node, _)) = attempts.start_next(now) {
+            while let Some(node) = attempts.start_next(now) {
                 tried.push(node);
                 attempts.record_failure(maybe_applied);
             }
@@ -280,38 +226,16 @@ mod tests {
     }
 
     #[test]
-    fn reordering_skips_tried_owners() {
-        let now = Instant::now();
-        let mut attempts = Attempts::new([LOCAL, OWNER, NodeId(3)].into_iter().collect(), now + PROBE_INTERVAL);
-        attempts.start_next(now);
-        attempts.reorder(&[NodeId(4), LOCAL, OWNER]);
-        assert_eq!(attempts.untried(), [NodeId(4), OWNER]);
-    }
-
-    #[test]
-    fn late_attempt_gets_the_remaining_time() {
-        let now = Instant::now();
-        let deadline = now + 4 * PROBE_INTERVAL;
-        let mut attempts = Attempts::new([LOCAL, OWNER, NodeId(3)].into_iter().collect(), deadline);
-        attempts.time_min = PROBE_INTERVAL;
-        assert_eq!(attempts.start_next(now), Some((LOCAL, TimeLimit::HalfUntil(deadline))));
-        assert_eq!(attempts.start_next(deadline - PROBE_INTERVAL), Some((OWNER, TimeLimit::Unlimited)));
-        assert_eq!(attempts.start_next(deadline), None);
-    }
-
-    #[test]
     fn silent_owner_is_left_after_one_probe() {
-        for (limit, first_probe) in [(TimeLimit::Unlimited, PROBE_INTERVAL), (TimeLimit::LongPoll, POLL_PROBE_INTERVAL)]
-        {
-            let expected = (Stall::IgnoredProbe, first_probe + PROBE_INTERVAL);
-            assert_eq!(run(OWNER, limit, NodeId(3), Instant::now()), Some(expected));
-        }
+        let start = Instant::now();
+        let watchdog = Watchdog::new(OWNER, LOCAL, start + 20 * PROBE_INTERVAL, start);
+        assert_eq!(run(watchdog, NodeId(3), start), Some((Stall::IgnoredProbe, 2 * PROBE_INTERVAL)));
     }
 
     #[test]
     fn activity_counts_as_an_answer() {
         let now = Instant::now();
-        let mut watchdog = Watchdog::new(OWNER, LOCAL, TimeLimit::Unlimited, now);
+        let mut watchdog = Watchdog::new(OWNER, LOCAL, now + 20 * PROBE_INTERVAL, now);
         let actions = [5, 6, 6].map(|activity| watchdog.on_timer(now, activity));
         assert_eq!(actions, [Action::Probe, Action::Probe, Action::Abandon(Stall::IgnoredProbe)]);
     }
@@ -319,7 +243,7 @@ mod tests {
     #[test]
     fn long_round_trip_does_not_extend_the_time_limit() {
         let start = Instant::now();
-        let mut watchdog = Watchdog::new(OWNER, LOCAL, TimeLimit::HalfUntil(start + 20 * PROBE_INTERVAL), start);
+        let mut watchdog = Watchdog::new(OWNER, LOCAL, start + 20 * PROBE_INTERVAL, start);
         assert_eq!(watchdog.on_timer(start + PROBE_INTERVAL, 0), Action::Probe);
         let half_time = start + 10 * PROBE_INTERVAL;
         assert_eq!(watchdog.timer(30 * PROBE_INTERVAL), Some(half_time));
@@ -329,10 +253,11 @@ mod tests {
     #[test]
     fn busy_owner_gets_its_time_limit() {
         let start = Instant::now();
-        let limit = TimeLimit::HalfUntil(start + 20 * PROBE_INTERVAL);
         for node in [OWNER, LOCAL] {
-            assert_eq!(run(node, limit, node, start), Some((Stall::OutOfTime, 10 * PROBE_INTERVAL)));
-            assert_eq!(run(node, TimeLimit::Unlimited, node, start), None);
+            let mut watchdog = Watchdog::new(node, LOCAL, start + 20 * PROBE_INTERVAL, start);
+            assert_eq!(run(watchdog, node, start), Some((Stall::OutOfTime, 10 * PROBE_INTERVAL)));
+            assert!(watchdog.lift_expired_limit(start + 10 * PROBE_INTERVAL));
+            assert_eq!(run(watchdog, node, start), None);
         }
     }
 }

@@ -189,12 +189,12 @@ impl Forwarding {
     }
 
     fn try_next(&mut self, step: &mut Step<'_>) -> Forward {
-        let Some((node, limit)) = self.attempts.start_next(step.now) else {
+        let Some(node) = self.attempts.start_next(step.now) else {
             return if self.outstanding == 0 { self.give_up(step) } else { Forward::Wait };
         };
 
         let remaining = self.attempts.deadline.saturating_duration_since(step.now);
-        let watchdog = Watchdog::new(node, step.shared.id, limit, step.now);
+        let watchdog = Watchdog::new(node, step.shared.id, self.attempts.deadline, step.now);
         self.outstanding += 1;
         self.current = Some(watchdog);
         let deadline = match self.failover {

@@ -548,6 +548,7 @@ impl Serve {
                 dynamomini_atomic::serve_roots(core, &namespace, &partitions)
             }
             Request::IsProgressing(bundle) => Ok(Reply::IsProgressing(core.atomic.is_progressing(&bundle))),
+            Request::Owner(query) => Box::pin(core.atomic.serve_query(query)).await.map(Reply::Owner),
             Request::IsFull => Ok(Reply::IsFull(core.replica.is_full())),
             Request::OpenStoreReserve(name) => Box::pin(core.open_reserve(&name)).await.map(Reply::StoreReserve),
             Request::MemoryLow => dynamomini_quota::on_memory_low(core, from).map(|()| Reply::Done),

@@ -1,5 +1,7 @@
 //! Access to the state of a replica's store: health, size, epoch and hash trees.
 
+use std::time::Duration;
+
 use dynamomini_common::env::Env;
 use dynamomini_common::limits;
 use dynamomini_model::capacity::ResourceUsage;
@@ -29,6 +31,11 @@ impl Replica {
             (Health::Ok | Health::Slow { .. }, Some(reason)) => Health::Down { reason },
             (health, _) => health,
         }
+    }
+
+    /// Returns the time that a call to the store is expected to take.
+    pub fn store_latency(&self) -> Duration {
+        self.engine.latency()
     }
 
     /// Returns the latest error of the disk or of the Redis connection, while such errors keep occurring.

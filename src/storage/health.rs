@@ -130,7 +130,7 @@ impl HealthMonitor {
     pub(crate) fn health(&self) -> Health {
         let state = self.lock();
         // Other calls may keep finishing, as reads from the page cache do while every sync hangs.
-        let longest_wait = state.unfinished.front().map(Instant::elapsed).unwrap_or_default();
+        let longest_wait = state.longest_wait();
         match &state.fault {
             Some(Fault::Down(reason)) => return Health::Down { reason: reason.clone() },
             _ if longest_wait > limits::STORE_STALLED => {
@@ -147,12 +147,22 @@ impl HealthMonitor {
         if average > limits::STORE_SLOW { Health::Slow { average } } else { Health::Ok }
     }
 
+    /// Returns the time that a call is expected to take. Unlike [`Self::health`], this soon reflects a single call that hangs.
+    pub(crate) fn latency(&self) -> Duration {
+        let state = self.lock();
+        state.average.max(state.longest_wait() / 2)
+    }
+
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
 }
 
 impl State {
+    fn longest_wait(&self) -> Duration {
+        self.unfinished.front().map(Instant::elapsed).unwrap_or_default()
+    }
+
     /// Returns the moving average after one more call.
     fn average_with(&self, duration: Duration) -> Duration {
         (self.average * 7 + duration) / 8

@@ -44,6 +44,8 @@ mod state_file;
 #[cfg(test)]
 pub(crate) mod contract;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 pub use config::{Durability, RedisConfig, RedisSecrets, RedisTls, RedisTlsIdentity, StoreConfig};
 use dynamomini_common::env::Env;
@@ -826,6 +828,11 @@ impl Engine {
     /// Returns the last observed health. This does no I/O.
     pub fn health(&self) -> Health {
         dispatch!(self, engine => engine.health())
+    }
+
+    /// Returns the time that a call is expected to take.
+    pub fn latency(&self) -> Duration {
+        dispatch!(self, engine => engine.latency())
     }
 
     /// Returns the latest error of the disk or of the connection to the server, while such errors keep occurring.

@@ -3,6 +3,7 @@
 //! Nothing is persisted, so every instance starts a new epoch.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use dynamomini_common::env::Env;
 use dynamomini_model::types::{Bucket, Epoch, Partitions};
@@ -184,6 +185,14 @@ impl Memory {
             Ok(_) => Health::Ok,
             Err(error) => Health::Down { reason: error.to_string() },
         }
+    }
+
+    pub(super) fn latency(&self) -> Duration {
+        #[cfg(any(test, feature = "simulation"))]
+        if let Some(server) = &self.server {
+            return server.latency();
+        }
+        Duration::ZERO
     }
 
     pub(super) fn recurring_error(&self) -> Option<String> {

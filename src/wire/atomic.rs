@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::blob::Blob;
 use crate::consensus::{KeyCommand, Write};
+use crate::election::Term;
 use crate::error::ServeError;
 use crate::load::{Lease, LeaseState, LoadRecord, LoadStep, Restore};
 use crate::pubsub::COMMITTED_PROTOCOL;
@@ -27,7 +28,7 @@ pub struct Bundle {
     pub sequence: u64,
     /// Whether an earlier attempt may have had an effect, or may still have one.
     pub is_repeated: bool,
-    /// Whether the receiver may pass the bundle on.
+    /// Whether a receiver that runs release 0.4.0 may pass the bundle on.
     pub relay: Relay,
     /// Present if the only transaction is a blocking command or a [`WaitStep`], which may wait at the sequencer.
     pub wait: Option<Wait>,
@@ -38,6 +39,9 @@ pub struct Bundle {
     /// largest output that a transaction may have without being withheld.
     #[serde(skip)]
     pub output_max: Option<usize>,
+    /// The term of the sequencer for which the bundle is meant. It is absent if the sender or an owner runs release 0.4.0.
+    #[serde(skip)]
+    pub term: Option<Term>,
 }
 
 /// Identifies a bundle, in all attempts to deliver it.
@@ -51,7 +55,7 @@ pub struct BundleId {
     pub sequence: u64,
 }
 
-/// The condition under which an owner passes a bundle on to the preferred owner.
+/// The condition under which release 0.4.0 passes a bundle on to the preferred owner. Later releases ignore it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Relay {
     /// The receiver's sequencer has recently competed with another one.
@@ -354,8 +358,7 @@ pub enum BundleReply {
     Unknown,
     /// The commands of a lease that have ended.
     Ended(Vec<EndedWait>),
-    /// Like `Done`, and the session's record keeps every other attempt of the bundle from running. A blocking command
-    /// never gets this reply.
+    /// Like `Done`. Release 0.4.0 sends this reply if it has recorded the outcomes.
     Recorded(Vec<Outcome>),
 }
 

@@ -61,6 +61,7 @@ const SUBMISSION_KNOWN_VALUES: u16 = 52;
 const DETAILS_LINKS: u16 = 53;
 const KEY_REDIS_ARGUMENTS: u16 = 54;
 const DETAILS_CLIENT_CERTIFICATES: u16 = 55;
+const BUNDLE_TERM: u16 = 56;
 
 /// An optional field with a value other than its default.
 #[derive(Debug, Serialize, Deserialize)]
@@ -156,7 +157,10 @@ impl Message for Traced {
                 fields.field(PREPARE_ATTEMPTS, 0, &mut prepare.attempts)?;
                 fields.field(PREPARE_KNOWN_VALUES, 0, &mut prepare.known_values)
             }
-            Request::Bundle(bundle) => fields.field(BUNDLE_OUTPUT_MAX, 0, &mut bundle.output_max),
+            Request::Bundle(bundle) => {
+                fields.field(BUNDLE_OUTPUT_MAX, 0, &mut bundle.output_max)?;
+                fields.field(BUNDLE_TERM, 0, &mut bundle.term)
+            }
             Request::FetchLivePage(page) => fields.field(PAGE_KEYS_ONLY, 0, &mut page.keys_only),
             Request::Pubsub(PubsubRequest::Poll { wants_items, .. }) => fields.field(POLL_WANTS_ITEMS, 0, wants_items),
             Request::Accept(items) => items

@@ -13,6 +13,7 @@ pub mod command;
 pub mod consensus;
 mod data;
 pub mod direct;
+pub mod election;
 pub mod error;
 mod error_code;
 pub mod examine;

@@ -219,7 +219,9 @@ impl Request {
             Self::Staged(_) => (5, RequestKind::Apply, OwnershipChanges, Members, PAGE_COST),
             Self::IdleTimes(_) | Self::IsFull => (4, RequestKind::Upkeep, Nothing, Members, 0),
             Self::OpenStoreReserve(_) | Self::MemoryLow => (5, RequestKind::Upkeep, Nothing, Members, 0),
-            Self::IsProgressing(_) | Self::PartitionRoots(..) => (5, RequestKind::Upkeep, Nothing, Members, 0),
+            Self::IsProgressing(_) | Self::Owner(_) | Self::PartitionRoots(..) => {
+                (5, RequestKind::Upkeep, Nothing, Members, 0)
+            }
             Self::Clock => (3, RequestKind::Reap, Nothing, Members, 0),
             Self::FetchLivePage(_) => (3, RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST),
             Self::PartitionCounts(_) | Self::FetchKeyPages(_) => {
@@ -270,6 +272,7 @@ impl Request {
         match self {
             Self::Submit(submission) => Some(&submission.namespace),
             Self::Bundle(bundle) => Some(&bundle.namespace),
+            Self::Owner(query) => Some(&query.namespace),
             Self::Staged(request) => Some(&request.namespace),
             Self::Get(get) => Some(&get.namespace),
             Self::DirectGet(get) => Some(&get.namespace),
@@ -373,6 +376,7 @@ impl Reply {
             | Self::IsFull(_)
             | Self::StoreReserve(_)
             | Self::IsProgressing(_)
+            | Self::Owner(_)
             | Self::Count(_)
             | Self::PartitionCounts(_)
             | Self::PartitionRoots(_)

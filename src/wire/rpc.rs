@@ -22,6 +22,7 @@ pub use crate::data::{
     RetryRequest, ScanCursor, ScanReply, ScanRequest, SiblingInfo, WriteMode,
 };
 use crate::direct::{DirectGet, DirectRead, DuplicatesReply, DuplicatesRequest};
+use crate::election::{OwnerQuery, OwnerReport};
 use crate::error;
 pub use crate::error::{check_key, check_value};
 use crate::examine::{ExamineReply, ExamineRequest, ExplainableRequest, ExplainedOutcome};
@@ -216,7 +217,8 @@ pub enum Request {
     OpenStoreReserve(Namespace),
     /// Protocol 5, peers only: store or use the staged record of an atomic namespace. The reply is [`Reply::Done`].
     Staged(StagedRequest),
-    /// Protocol 5, peers only: report whether the sender of a bundle should keep waiting for this owner.
+    /// Protocol 5, peers only: report whether the sender of a bundle should keep waiting for this owner. Only release
+    /// 0.4.0 sends this request.
     IsProgressing(BundleId),
     /// Protocol 5, peers only: read records whose values are not needed. The reply is [`Reply::Fetch`], in which a record
     /// with large values ends a few bytes after its header.
@@ -255,6 +257,8 @@ pub enum Request {
     OpenPromises,
     /// Protocol 5, peers only: close Redis connections. Release 0.4.0 rejects this request.
     ClientKill(Box<KillFilter>),
+    /// Protocol 5, peers only: report on the sequencer of an atomic namespace. Release 0.4.0 rejects this request.
+    Owner(OwnerQuery),
 }
 
 impl Request {
@@ -380,6 +384,8 @@ pub enum Reply {
     PartitionRoots(Vec<Option<u64>>),
     /// The number of connections that [`Request::ClientKill`] has closed.
     ClientKill(usize),
+    /// The response to [`Request::Owner`].
+    Owner(OwnerReport),
 }
 
 impl From<ExplainableRequest> for Request {

@@ -75,6 +75,7 @@ mod round_trips;
 mod scale;
 mod scripts;
 mod sentinel;
+mod sequencer;
 mod sites;
 mod slow_links;
 mod stream_operations;

@@ -71,7 +71,7 @@ impl Default for Conditions {
 /// The burst size of a policer, in bytes.
 const BURST: f64 = 32_768.0;
 /// The longest time for which a link of limited bandwidth queues a packet. It drops a packet that would wait longer.
-const QUEUE_TIME: Duration = Duration::from_millis(50);
+pub(crate) const QUEUE_TIME: Duration = Duration::from_millis(50);
 
 /// The traffic counters and the policer's token bucket for one direction of a link.
 #[derive(Clone, Copy)]

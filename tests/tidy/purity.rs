@@ -10,6 +10,7 @@ const PURE: &[&str] = &[
     "common::meter",
     "model",
     "placement",
+    "atomic::election",
     "wire",
     "commands",
     "doctor",

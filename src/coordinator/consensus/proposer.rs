@@ -409,13 +409,6 @@ impl Proposer {
                 if was_fast {
                     return gap.min(remaining / 4);
                 }
-                // A sequencer need not learn the outcome of its proposal, because its bundles can be repeated. It therefore
-                // leaves the register to the preferred owner, whose rounds it would otherwise keep aborting.
-                let is_register = record::internal_kind(&round.key.key) == Some(InternalKey::Register);
-                if is_register && !is_preferred && batch.in_doubt > 0 && self.failures + 1 >= DUEL_FAILURES {
-                    batch.fail(&ServeError::Overloaded("another owner is running the sequencer".to_owned()));
-                    return Duration::ZERO;
-                }
                 self.lost_round_time = step.since(round.scope.arrived);
                 let was_slow = self.lost_round_time >= FULL_ROUND_TRIPS * rtt + relay::processing_time(shared);
                 // Only phase 2 uses relays. A batch that is not in doubt has lost in phase 1, so no relay was the cause.

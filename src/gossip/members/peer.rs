@@ -256,6 +256,11 @@ impl PeerSnapshot {
         self.health.is_some_and(|health| !health.is_release_0_4)
     }
 
+    /// Checks whether gossip has reported that the member is reachable and runs release 0.4.
+    pub fn runs_release_0_4(&self) -> bool {
+        self.health.is_some_and(|health| health.is_release_0_4 && health.is_reachable())
+    }
+
     /// Checks whether the member is another node and has a connection, whatever gossip reports about it.
     pub fn is_link_up(&self) -> bool {
         self.protocol().is_some()

@@ -160,6 +160,8 @@ pub struct Meters {
     pub atomic_batches: Counter,
     /// Batches that had to run again, because another sequencer had changed the namespace.
     pub atomic_conflicts: Counter,
+    /// The times that this node has become the sequencer of an atomic namespace.
+    pub atomic_terms: Counter,
     /// Reads by Redis clients that found siblings and returned only one.
     pub siblings_left_out: Counter,
     /// The highest recent sibling count.
@@ -221,7 +223,7 @@ impl Meters {
     }
 
     /// Returns the plain counters, each with its name in the status report and its help text.
-    pub fn counters(&self) -> [(&'static str, &'static str, &Counter); 48] {
+    pub fn counters(&self) -> [(&'static str, &'static str, &Counter); 49] {
         [
             ("puts", "Keys written or deleted through this node, or forwarded by it.", &self.puts),
             ("gets", "Keys read through this node.", &self.gets),
@@ -317,6 +319,11 @@ impl Meters {
                 "atomic_conflicts",
                 "Batches that ran again because another sequencer had changed the namespace.",
                 &self.atomic_conflicts,
+            ),
+            (
+                "atomic_terms",
+                "Times that this node has become the sequencer of an atomic namespace.",
+                &self.atomic_terms,
             ),
             ("slow_requests", "Requests that took longer than log.slow_ms.", &self.slow_requests),
         ]

@@ -320,6 +320,10 @@ impl Embedded {
         self.core.monitor.health()
     }
 
+    pub(super) fn latency(&self) -> Duration {
+        self.core.monitor.latency()
+    }
+
     pub(super) fn recurring_error(&self) -> Option<String> {
         self.core.monitor.errors.recurring()
     }

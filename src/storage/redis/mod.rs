@@ -297,6 +297,10 @@ impl Redis {
         self.link.monitor.health()
     }
 
+    pub(super) fn latency(&self) -> Duration {
+        self.link.monitor.latency()
+    }
+
     pub(super) fn recurring_error(&self) -> Option<String> {
         self.link.monitor.errors.recurring()
     }

@@ -171,6 +171,10 @@ impl ServerLink {
         if self.disk.lock().faults.full { Health::ReadOnly { reason: FULL.to_owned() } } else { self.monitor.health() }
     }
 
+    pub(crate) fn latency(&self) -> Duration {
+        self.monitor.latency()
+    }
+
     pub(crate) fn recurring_error(&self) -> Option<String> {
         self.monitor.errors.recurring()
     }

@@ -23,6 +23,11 @@ use crate::swarm::violation::{Symptom, Violation};
 
 /// The latency from which a request counts as having waited for its deadline.
 const STALL: Duration = Duration::from_millis(COMMAND_TIMEOUT.as_secs() * 900);
+/// The latency from which a request in an atomic namespace counts as stalled on a fast network.
+const ATOMIC_STALL_MIN: Duration = Duration::from_secs(1);
+/// The round trips after which such a request counts as stalled on a slower network. Probes and votes take up to ten, and
+/// the rest is for the first batches of the new sequencer.
+const ATOMIC_STALL_ROUND_TRIPS: u32 = 40;
 /// The time in which a request can detect one fault, which is the replica timeout. [`STALL`] leaves time for two faults.
 const DETECTION_TIME: Duration = Duration::from_millis(500);
 
@@ -178,7 +183,12 @@ impl<'a> Request<'a> {
         let period = self.entry.invoked..self.entry.completed;
         let begun = self.impairments.iter().filter(|one| period.contains(&one.start)).count();
         let allowance = DETECTION_TIME * u32::try_from(begun.saturating_sub(2)).unwrap();
-        self.entry.error.is_some() || self.latency() >= STALL + allowance
+        let mut limit = STALL + allowance;
+        if self.is_atomic {
+            let allowance = DETECTION_TIME * u32::try_from(begun.saturating_sub(1)).unwrap();
+            limit = limit.min(ATOMIC_STALL_MIN.max(ATOMIC_STALL_ROUND_TRIPS * self.plan.round_trip()) + allowance);
+        }
+        self.entry.error.is_some() || self.latency() >= limit
     }
 
     fn is_quorum(&self, owners: &[usize], votes: &[usize]) -> bool {

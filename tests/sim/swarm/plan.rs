@@ -13,7 +13,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
 use crate::cluster::Setup;
-use crate::network::Conditions;
+use crate::network::{Conditions, QUEUE_TIME};
 use crate::swarm::faults::Fault;
 use crate::world::rng;
 
@@ -374,6 +374,14 @@ impl Plan {
     /// Returns the latency that a link between two sites has in addition to that of [`Self::conditions`].
     pub(super) fn distance(&self) -> Duration {
         Duration::from_millis(self.rng("distance").random_range(0..20))
+    }
+
+    /// Returns the longest round trip between two nodes without a fault. On a link of limited bandwidth, it includes the queue.
+    pub(super) fn round_trip(&self) -> Duration {
+        let Conditions { latency, jitter, bandwidth, .. } = self.conditions();
+        let distance = if self.has(Feature::Sites) { self.distance() } else { Duration::ZERO };
+        let queue_time = if bandwidth.is_some() { QUEUE_TIME } else { Duration::ZERO };
+        2 * (latency + jitter + distance) + queue_time
     }
 
     pub(super) fn setup(&self) -> Setup {

@@ -1,0 +1,443 @@
+//! Holds the polls of one namespace's [`election`](super::election), responds to those of other nodes, and chooses the
+//! route of each bundle.
+//!
+//! There are no heartbeats. A node probes the sequencer only while one of its bundles is waiting.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use dynamomini_common::coverage;
+use dynamomini_common::coverage::Branch;
+use dynamomini_common::env::millis;
+use dynamomini_coordinator::consensus::{Fitness, fitness};
+use dynamomini_coordinator::failover::probe_interval;
+use dynamomini_coordinator::quorum::ReplicaFailure;
+use dynamomini_coordinator::{Coordinator, failover, quorum_error};
+use dynamomini_gossip::members::peers::{CallOptions, PeerError, unexpected};
+use dynamomini_model::types::NodeId;
+use dynamomini_placement::quorum::Quorum;
+use dynamomini_replica::read_gate::ReadScope;
+use dynamomini_wire::election::{Delay, OwnerQuery, OwnerReport, Probed, Term};
+use dynamomini_wire::error::ServeError;
+use dynamomini_wire::rpc::{Reply, Request, Verb};
+use futures_util::future::{OptionFuture, join_all};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::election::{Election, Poll, Vote, offers_to_resign};
+use crate::storage::Place;
+use crate::upgrade;
+
+/// The time between the probes for a long poll. There may be thousands of these requests.
+const LONG_POLL_PROBE_INTERVAL: Duration = Duration::from_millis(600);
+/// The time for which a sequencer that has announced a long batch may ignore probes, in replica timeouts.
+const BUSY_TIMEOUTS: u32 = 2;
+/// The round trips that count towards an owner's delay. A batch takes two if it loads keys.
+const BATCH_ROUND_TRIPS: u32 = 2;
+
+/// The way of a bundle to the sequencer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Route {
+    /// The sequencer, or an owner that passes the bundle on to it.
+    pub(super) hop: NodeId,
+    /// The term of the sequencer. There is none during an [`upgrade`].
+    pub(super) term: Option<Term>,
+}
+
+impl Route {
+    pub(super) fn sequencer(self) -> NodeId {
+        self.term.map_or(self.hop, |term| term.sequencer)
+    }
+}
+
+/// The quality of the link to a node, best first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum LinkQuality {
+    Good,
+    Distant,
+    Silent,
+    Down,
+}
+
+/// A finished poll.
+pub(super) struct PollResult {
+    poll: Poll,
+    failures: Vec<ReplicaFailure>,
+    ended: Instant,
+}
+
+pub(super) struct Elector {
+    coordinator: Arc<Coordinator>,
+    pub(super) place: Arc<Place>,
+    election: Mutex<Election>,
+    /// Notified when the route may have changed.
+    changed: Notify,
+    /// The time until which the sequencer's silence is put down to a long batch.
+    busy_until: Mutex<Option<Instant>>,
+    /// The latest poll. The lock is held during a poll, so that all waiting bundles share it.
+    latest_poll: tokio::sync::Mutex<Option<Arc<PollResult>>>,
+}
+
+impl Elector {
+    pub(super) fn new(coordinator: Arc<Coordinator>, place: Arc<Place>) -> Self {
+        Self {
+            coordinator,
+            place,
+            election: Mutex::default(),
+            changed: Notify::new(),
+            busy_until: Mutex::default(),
+            latest_poll: tokio::sync::Mutex::default(),
+        }
+    }
+
+    fn owners(&self) -> SmallVec<[NodeId; 3]> {
+        self.place.owners(&self.coordinator.view()).read.into()
+    }
+
+    pub(super) fn term(&self) -> Option<Term> {
+        self.election.lock().term()
+    }
+
+    fn sequencer(&self) -> Option<NodeId> {
+        self.term().map(|term| term.sequencer)
+    }
+
+    /// Checks whether the owners cannot hold an election, because one of them runs release 0.4.0.
+    pub(super) fn is_upgrading(&self) -> bool {
+        upgrade::has_old_owner(&self.coordinator, &self.owners())
+    }
+
+    /// Checks whether this node may run batches.
+    pub(super) fn is_sequencer(&self) -> bool {
+        self.sequencer() == Some(self.coordinator.id) || self.is_upgrading()
+    }
+
+    /// Follows the term in a message, unless this node knows a greater one.
+    pub(super) fn observe(&self, term: Option<Term>) {
+        if let Some(term) = term
+            && self.election.lock().observe(term)
+        {
+            self.on_new_sequencer(term);
+        }
+    }
+
+    fn on_new_sequencer(&self, term: Term) {
+        *self.busy_until.lock() = None;
+        self.changed.notify_waiters();
+        if term.sequencer == self.coordinator.id {
+            self.coordinator.meters.atomic_terms.increment();
+            tracing::info!(namespace = %self.place.namespace, term = term.number, "this node is now the sequencer");
+        }
+    }
+
+    /// Returns the route for a bundle, or `None` if only a [poll](Self::poll) can find one.
+    pub(super) fn route(&self) -> Option<Route> {
+        let owners = self.owners();
+        if upgrade::has_old_owner(&self.coordinator, &owners) {
+            return upgrade::sequencer(&self.coordinator, &owners).map(|hop| Route { hop, term: None });
+        }
+        let election = *self.election.lock();
+        let term = election.term().filter(|term| owners.contains(&term.sequencer))?;
+
+        // A sequencer without a majority sends its own bundles to another owner, which then replaces it.
+        let is_stranded = || election.relay().is_some() && self.majority_round_trip(&owners).is_none();
+        let direct = if term.sequencer == self.coordinator.id && is_stranded() {
+            LinkQuality::Silent
+        } else {
+            self.link_quality(term.sequencer)
+        };
+        match election.relay() {
+            Some(relay) if self.link_quality(relay) < direct => Some(Route { hop: relay, term: Some(term) }),
+            _ if direct == LinkQuality::Down => None,
+            _ => Some(Route { hop: term.sequencer, term: Some(term) }),
+        }
+    }
+
+    fn link_quality(&self, node: NodeId) -> LinkQuality {
+        let peer = self.coordinator.peer(node);
+        if !peer.is_connected() {
+            LinkQuality::Down
+        } else if peer.is_silent() {
+            LinkQuality::Silent
+        } else if peer.is_distant(self.coordinator.timeouts.replica) {
+            LinkQuality::Distant
+        } else {
+            LinkQuality::Good
+        }
+    }
+
+    /// Completes only when a bundle that is waiting on this route must be repeated on another one.
+    pub(super) async fn watch(self: &Arc<Self>, route: Route, is_long_poll: bool) {
+        let mut changed = std::pin::pin!(self.changed.notified());
+        if self.is_replaced(route) {
+            return;
+        }
+        let probes = async {
+            loop {
+                let interval = probe_interval(&self.coordinator, route.hop);
+                sleep(if is_long_poll { interval.max(LONG_POLL_PROBE_INTERVAL) } else { interval }).await;
+                // Few bundles take this long, so the future should not enlarge all of them.
+                Box::pin(self.check(route)).await;
+            }
+        };
+        let mut probes = std::pin::pin!(probes);
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut changed => changed.set(self.changed.notified()),
+                () = &mut probes => {}
+            }
+            // A slow link alone is no reason, because the repetition would have to wait for the first attempt.
+            let is_hop_lost = route.hop == self.coordinator.id || self.link_quality(route.hop) >= LinkQuality::Silent;
+            if self.is_replaced(route) || is_hop_lost && self.route().is_none_or(|better| better.hop != route.hop) {
+                return;
+            }
+        }
+    }
+
+    fn is_replaced(&self, route: Route) -> bool {
+        route.term.is_some_and(|term| self.sequencer() != Some(term.sequencer))
+    }
+
+    /// Probes the first node of a route, and polls the owners if that node is silent or slow.
+    async fn check(self: &Arc<Self>, route: Route) {
+        if route.term.is_none() {
+            if upgrade::has_failed(&self.coordinator, route.hop).await {
+                self.changed.notify_waiters();
+            }
+            return;
+        }
+        let is_suspect = match self.probe(route.hop).await {
+            Probed::Silent => true,
+            Probed::Busy => false,
+            Probed::Responded(delay) => offers_to_resign(delay) || self.link_quality(route.hop) != LinkQuality::Good,
+        };
+        if is_suspect {
+            self.poll().await;
+        }
+    }
+
+    /// Asks the owners whether the sequencer still works, and replaces it if they agree that it does not. Concurrent
+    /// callers share one poll. Returns `None` during an upgrade.
+    pub(super) async fn poll(self: &Arc<Self>) -> Option<Arc<PollResult>> {
+        if self.is_upgrading() {
+            return None;
+        }
+        let called = Instant::now();
+        let mut latest = self.latest_poll.lock().await;
+        if let Some(result) = latest.as_ref().filter(|result| result.ended > called) {
+            return Some(result.clone());
+        }
+
+        let result = Arc::new(self.collect_votes().await);
+        let coordinator = &self.coordinator;
+        let elected = self.election.lock().finish_poll(&result.poll, coordinator.id, coordinator.env.wall_ms());
+        if let Some(term) = elected {
+            coverage::reached_if(result.poll.incumbent().is_some(), Branch::AtomicSequencerReplaced);
+            tracing::debug!(namespace = %self.place.namespace, ?term, poll = ?result.poll, "the owners have chosen a sequencer");
+            self.on_new_sequencer(term);
+            self.announce();
+        }
+        *latest = Some(result.clone());
+        self.changed.notify_waiters();
+        Some(result)
+    }
+
+    async fn collect_votes(&self) -> PollResult {
+        let coordinator = &self.coordinator;
+        let owners = self.owners();
+        let mut poll = self.election.lock().start_poll(&owners);
+        let incumbent = poll.incumbent();
+        let is_voter = poll.voters().any(|voter| voter == coordinator.id);
+        let interval = owners.iter().map(|owner| probe_interval(coordinator, *owner)).max().unwrap_or_default();
+        // A voter's own probe takes longer if its link to the sequencer is slower than this node's links.
+        let timeout = 2 * interval + coordinator.timeouts.replica / 2;
+
+        let options = CallOptions { layout: Some(coordinator.view().version()), ..CallOptions::internal(timeout) };
+        let mut reports = FuturesUnordered::new();
+        for voter in poll.voters().filter(|voter| *voter != coordinator.id) {
+            reports.push(self.query(voter, incumbent, options).map(move |report| (voter, report)));
+        }
+        let mut own_probe = std::pin::pin!(OptionFuture::from(incumbent.map(|node| self.probe(node))));
+        let mut failures = Vec::new();
+        let mut closes_at = None;
+        while poll.own_probe.is_none() || !reports.is_empty() {
+            // The remaining votes may name a better successor, but an owner that has stopped too must not delay the result.
+            if poll.has_majority() {
+                closes_at.get_or_insert_with(|| Instant::now() + interval);
+            }
+            tokio::select! {
+                biased;
+                probed = &mut own_probe, if poll.own_probe.is_none() => {
+                    let probed = probed.unwrap_or(Probed::Silent);
+                    poll.own_probe = Some(probed);
+                    if is_voter {
+                        poll.add_vote(Vote { voter: coordinator.id, delay: self.delay(), probed });
+                    }
+                }
+                Some((voter, report)) = reports.next() => match report {
+                    Ok(OwnerReport { delay, probed, .. }) => {
+                        poll.add_vote(Vote { voter, delay, probed: probed.unwrap_or(Probed::Silent) });
+                    }
+                    Err(error) => failures.push(ReplicaFailure { node: voter, reason: error.reason, maybe_applied: false }),
+                },
+                Some(()) = OptionFuture::from(closes_at.map(sleep_until)) => break,
+            }
+        }
+
+        if let Some(node) = incumbent.filter(|node| poll.responders().all(|responder| responder != *node)) {
+            failures.push(ReplicaFailure { node, reason: "did not respond in time".into(), maybe_applied: false });
+        }
+        PollResult { poll, failures, ended: Instant::now() }
+    }
+
+    /// Returns the error for a bundle that has failed, if the poll has shown that no majority of the owners responds.
+    pub(super) fn quorum_error(&self, result: &PollResult, verb: Verb, may_have_applied: bool) -> Option<ServeError> {
+        let PollResult { poll, failures, .. } = result;
+        let needed = Quorum::any(u8::try_from(poll.majority()).unwrap_or(u8::MAX));
+        (!poll.has_majority())
+            .then(|| quorum_error(&self.coordinator, verb, needed, poll.responders(), failures, may_have_applied))
+    }
+
+    /// Requests a node's report, and follows its term.
+    async fn query(&self, node: NodeId, probe: Option<NodeId>, options: CallOptions) -> Result<OwnerReport, PeerError> {
+        if !self.coordinator.peer(node).is_connected() {
+            return Err(PeerError { reason: "is not connected".into(), maybe_executed: false });
+        }
+        let is_busy = self.is_busy() && self.sequencer() == Some(self.coordinator.id);
+        let query = OwnerQuery { namespace: self.place.namespace.clone(), term: self.term(), is_busy, probe };
+        match self.coordinator.peers.send(node, Request::Owner(query), options).await? {
+            Reply::Owner(report) => {
+                self.observe(report.term);
+                Ok(report)
+            }
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Responds to another node's query.
+    pub(super) async fn serve(&self, query: OwnerQuery) -> OwnerReport {
+        self.observe(query.term);
+        if query.is_busy && query.term.map(|term| term.sequencer) == self.sequencer() {
+            *self.busy_until.lock() = Some(Instant::now() + BUSY_TIMEOUTS * self.coordinator.timeouts.replica);
+        }
+        let probed = OptionFuture::from(query.probe.map(|node| self.probe(node))).await;
+        OwnerReport { term: self.term(), delay: self.delay(), probed }
+    }
+
+    /// Probes a node for one probe interval.
+    async fn probe(&self, node: NodeId) -> Probed {
+        let coordinator = &self.coordinator;
+        if node == coordinator.id {
+            return Probed::Responded(self.delay());
+        }
+        let activity = coordinator.peer(node).activity();
+        let options = CallOptions::internal(probe_interval(coordinator, node));
+        if let Ok(report) = self.query(node, None, options).await {
+            return Probed::Responded(report.delay);
+        }
+
+        // A large transfer can delay the probe on a slow link, and a long batch can delay the response.
+        let peer = coordinator.peer(node);
+        let is_excused = peer.activity() > activity || self.is_busy() && self.sequencer() == Some(node);
+        if is_excused && peer.is_connected() && options.deadline <= Instant::now() {
+            return Probed::Busy;
+        }
+        coordinator.peers.mark_silent(node);
+        Probed::Silent
+    }
+
+    /// Checks whether a node responds to this node or to another owner.
+    pub(super) async fn is_running(&self, node: NodeId) -> bool {
+        let coordinator = &self.coordinator;
+        let is_direct = self.link_quality(node) < LinkQuality::Silent;
+        if is_direct && failover::probe(coordinator, node).await {
+            return true;
+        }
+
+        let mut probes = FuturesUnordered::new();
+        if !is_direct && coordinator.peer(node).is_connected() {
+            probes.push(failover::probe(coordinator, node));
+        }
+        for owner in self.owners() {
+            if owner != node && owner != coordinator.id && self.link_quality(owner) < LinkQuality::Silent {
+                let timeout = probe_interval(coordinator, owner) + probe_interval(coordinator, node);
+                let report = self.query(owner, Some(node), CallOptions::internal(timeout));
+                probes.push(Box::pin(async {
+                    matches!(report.await, Ok(OwnerReport { probed: Some(Probed::Responded(_)), .. }))
+                }));
+            }
+        }
+        while let Some(has_responded) = probes.next().await {
+            if has_responded {
+                coverage::reached(Branch::AtomicWaiterProbedIndirectly);
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Returns the time that this node's store and links would add to a batch.
+    pub(super) fn delay(&self) -> Delay {
+        let coordinator = &self.coordinator;
+        let owners = self.owners();
+        let is_usable = owners.contains(&coordinator.id)
+            && fitness(coordinator, coordinator.id) != Fitness::Unhealthy
+            && !coordinator.env.is_stopping();
+        let Some(round_trip) = self.majority_round_trip(&owners).filter(|_| is_usable) else { return Delay::UNUSABLE };
+        let delay = coordinator.replica.store_latency() + BATCH_ROUND_TRIPS * round_trip;
+        u32::try_from(millis(delay)).map_or(Delay::UNUSABLE, Delay)
+    }
+
+    /// Returns the round-trip time to the nearest majority of working owners, if this node reaches one.
+    fn majority_round_trip(&self, owners: &[NodeId]) -> Option<Duration> {
+        let coordinator = &self.coordinator;
+        let mut round_trips: SmallVec<[Duration; 5]> = SmallVec::new();
+        for node in owners.iter().copied() {
+            let peer = coordinator.peer(node);
+            if node == coordinator.id || coordinator.serves(node, ReadScope::Any) && !peer.seems_stopped() {
+                round_trips.push(peer.rtt().unwrap_or_default());
+            }
+        }
+        round_trips.sort_unstable();
+        round_trips.get(owners.len() / 2).copied()
+    }
+
+    /// Checks whether the sequencer has recently announced a long batch.
+    pub(super) fn is_busy(&self) -> bool {
+        self.busy_until.lock().is_some_and(|until| Instant::now() < until)
+    }
+
+    /// Tells the other owners that this node's sequencer runs a long batch, unless it has just done so. A successor would
+    /// have to repeat that batch, and would be as slow to respond.
+    pub(super) fn announce_long_batch(self: &Arc<Self>) {
+        let timeout = self.coordinator.timeouts.replica;
+        let now = Instant::now();
+        let mut busy_until = self.busy_until.lock();
+        if busy_until.is_some_and(|until| now + timeout < until) {
+            return;
+        }
+        *busy_until = Some(now + BUSY_TIMEOUTS * timeout);
+        drop(busy_until);
+        self.announce();
+    }
+
+    /// Exchanges terms with the other owners in the background.
+    pub(super) fn announce(self: &Arc<Self>) {
+        if self.is_upgrading() {
+            return;
+        }
+        let elector = self.clone();
+        self.coordinator.env.spawn("atomic-announce", async move {
+            let coordinator = &elector.coordinator;
+            let options = CallOptions::internal(coordinator.timeouts.replica);
+            let others = elector.owners().into_iter().filter(|owner| *owner != coordinator.id);
+            // An owner that misses this query learns the term from its next bundle, probe or poll.
+            join_all(others.map(|owner| elector.query(owner, None, options))).await;
+        });
+    }
+}
