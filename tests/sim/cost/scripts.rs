@@ -1,8 +1,12 @@
 //! The traffic of a large script, which must not cross a link on every call.
 
+use std::time::Duration;
+
 use dynamomini::common::coverage;
 use dynamomini::common::coverage::Branch;
 use dynamomini::types::Namespace;
+use dynamomini::wire::gossip::MemberState;
+use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Setup, address};
 use crate::fixtures::both_kinds::Kind;
@@ -34,6 +38,14 @@ fn check(kind: Kind) {
             setup.atomic.insert(Namespace::default());
         }
         let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        // A node sends the source until gossip has told it the release of the receiver.
+        for node in 1..=NODES {
+            while cluster.member_states(node).await.values().filter(|state| **state == MemberState::Alive).count()
+                < NODES
+            {
+                sleep(Duration::from_millis(100)).await;
+            }
+        }
         let script = format!("return(redis.call('incr',KEYS[1]))--{}", "x".repeat(SCRIPT_BYTES));
         let eval = format!("eval {script} 1 counter");
         let mut count = 0;
