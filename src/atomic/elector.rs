@@ -38,6 +38,8 @@ const LONG_POLL_PROBE_INTERVAL: Duration = Duration::from_millis(600);
 const BUSY_TIMEOUTS: u32 = 2;
 /// The round trips that count towards an owner's delay. A batch takes two if it loads keys.
 const BATCH_ROUND_TRIPS: u32 = 2;
+/// The delay that retransmissions are assumed to add on a link that loses all packets, and in proportion on any other.
+const RETRANSMISSION_DELAY: Duration = Duration::from_secs(1);
 
 /// The way of a bundle to the sequencer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -144,7 +146,7 @@ impl Elector {
         let term = election.term().filter(|term| owners.contains(&term.sequencer))?;
 
         // A sequencer without a majority sends its own bundles to another owner, which then replaces it.
-        let is_stranded = || election.relay().is_some() && self.majority_round_trip(&owners).is_none();
+        let is_stranded = || election.relay().is_some() && self.link_delay(&owners).is_none();
         let direct = if term.sequencer == self.coordinator.id && is_stranded() {
             LinkQuality::Silent
         } else {
@@ -283,7 +285,12 @@ impl Elector {
                     Ok(OwnerReport { delay, probed, .. }) => {
                         poll.add_vote(Vote { voter, delay, probed: probed.unwrap_or(Probed::Silent) });
                     }
-                    Err(error) => failures.push(ReplicaFailure { node: voter, reason: error.reason, maybe_applied: false }),
+                    Err(error) => {
+                        if !coordinator.peer(voter).is_connected() || coordinator.peer(voter).seems_stopped() {
+                            coordinator.peers.mark_silent(voter);
+                        }
+                        failures.push(ReplicaFailure { node: voter, reason: error.reason, maybe_applied: false });
+                    }
                 },
                 Some(()) = OptionFuture::from(closes_at.map(sleep_until)) => break,
             }
@@ -388,23 +395,24 @@ impl Elector {
         let is_usable = owners.contains(&coordinator.id)
             && fitness(coordinator, coordinator.id) != Fitness::Unhealthy
             && !coordinator.env.is_stopping();
-        let Some(round_trip) = self.majority_round_trip(&owners).filter(|_| is_usable) else { return Delay::UNUSABLE };
-        let delay = coordinator.replica.store_latency() + BATCH_ROUND_TRIPS * round_trip;
+        let Some(link_delay) = self.link_delay(&owners).filter(|_| is_usable) else { return Delay::UNUSABLE };
+        let delay = coordinator.replica.store_latency() + link_delay;
         u32::try_from(millis(delay)).map_or(Delay::UNUSABLE, Delay)
     }
 
-    /// Returns the round-trip time to the nearest majority of working owners, if this node reaches one.
-    fn majority_round_trip(&self, owners: &[NodeId]) -> Option<Duration> {
+    /// Returns the time that the links to the nearest majority of working owners add to a batch, if this node reaches one.
+    fn link_delay(&self, owners: &[NodeId]) -> Option<Duration> {
         let coordinator = &self.coordinator;
-        let mut round_trips: SmallVec<[Duration; 5]> = SmallVec::new();
+        let mut delays: SmallVec<[Duration; 5]> = SmallVec::new();
         for node in owners.iter().copied() {
             let peer = coordinator.peer(node);
             if node == coordinator.id || coordinator.serves(node, ReadScope::Any) && !peer.seems_stopped() {
-                round_trips.push(peer.rtt().unwrap_or_default());
+                let retransmissions = RETRANSMISSION_DELAY.mul_f64(peer.loss().clamp(0.0, 1.0));
+                delays.push(BATCH_ROUND_TRIPS * peer.rtt().unwrap_or_default() + retransmissions);
             }
         }
-        round_trips.sort_unstable();
-        round_trips.get(owners.len() / 2).copied()
+        delays.sort_unstable();
+        delays.get(owners.len() / 2).copied()
     }
 
     /// Checks whether the sequencer has recently announced a long batch.

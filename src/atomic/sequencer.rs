@@ -245,7 +245,9 @@ impl Sequencer {
             Ok(Ending::Committed) => {
                 self.conflicts = 0;
                 meters.atomic_batches.increment();
-                meters.atomic_transactions.count(self.runner.commit());
+                let transactions = self.runner.commit();
+                meters.atomic_transactions.count(transactions);
+                tracing::trace!(namespace = %self.place.namespace, transactions, took = ?started.elapsed(), "completed a batch");
             }
             Err(ServeError::Condition(_)) => {
                 coverage::reached(Branch::AtomicBatchRepeated);

@@ -281,9 +281,9 @@ impl PeerSnapshot {
         self.peer.as_ref().map_or(0, |peer| peer.link.activity())
     }
 
-    /// Returns whether the path to the member has recently lost more than one percent of the packets.
-    pub fn loses_packets(&self) -> bool {
-        self.peer.as_ref().and_then(|peer| peer.link.path()).is_some_and(|path| path.loss > 0.01)
+    /// Returns the share of the packets that the path to the member has recently lost.
+    pub fn loss(&self) -> f64 {
+        self.peer.as_ref().and_then(|peer| peer.link.path()).map_or(0.0, |path| path.loss)
     }
 
     /// Returns whether the path to the member has turned out to carry less than a new connection assumes.

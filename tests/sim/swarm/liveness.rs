@@ -184,7 +184,9 @@ impl<'a> Request<'a> {
         let begun = self.impairments.iter().filter(|one| period.contains(&one.start)).count();
         let allowance = DETECTION_TIME * u32::try_from(begun.saturating_sub(2)).unwrap();
         let mut limit = STALL + allowance;
-        if self.is_atomic {
+        // A sequencer waits for its disk for a while before it resigns. `CLIENT LIST` needs no sequencer, but all nodes.
+        let has_slow_disk = self.impairments.iter().any(|one| matches!(one.fault, Fault::SlowDisk | Fault::HungDisk));
+        if self.is_atomic && !has_slow_disk && !self.entry.description.ends_with("CLIENT LIST") {
             let allowance = DETECTION_TIME * u32::try_from(begun.saturating_sub(1)).unwrap();
             limit = limit.min(ATOMIC_STALL_MIN.max(ATOMIC_STALL_ROUND_TRIPS * self.plan.round_trip()) + allowance);
         }
