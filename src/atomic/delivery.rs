@@ -106,14 +106,11 @@ impl Delivery {
             }
 
             // The owners may replace the sequencer, or know another way to it. A new route is tried at once.
-            let nodes_of = |route: Route| (route.hop, route.sequencer());
-            let has_new_route =
-                || is_atomic && elector.route().is_some_and(|new| Some(nodes_of(new)) != route.map(nodes_of));
             let mut poll = None;
-            if is_atomic && !has_new_route() {
-                poll = timeout_at(retry_until, Box::pin(elector.poll())).await.unwrap_or_default();
+            if is_atomic && !matches!(error, ServeError::Overloaded(_)) {
+                poll = timeout_at(retry_until, Box::pin(elector.find_other_route(route))).await.unwrap_or_default();
             }
-            if has_new_route() && Instant::now() + BACKOFF.0 < retry_until {
+            if is_atomic && elector.has_other_route(route) && Instant::now() + BACKOFF.0 < retry_until {
                 continue;
             }
 
@@ -152,8 +149,15 @@ impl Delivery {
                 return self.run_here(&elector, bundle, deadline).await;
             }
             // The sender runs release 0.4.0, or believes that an owner does, so this node finds the sequencer for it.
-            let result = Box::pin(self.deliver(place, &mut bundle, deadline)).await;
-            return result.map_err(|error| final_error(&error, bundle.is_repeated));
+            let was_repeated = bundle.is_repeated;
+            return match Box::pin(self.deliver(place, &mut bundle, deadline)).await {
+                // The sender would withdraw the command without a record, which does not stop the first attempt.
+                Ok(BundleReply::Waiting) if bundle.is_repeated && !was_repeated => {
+                    Err(ServeError::Uncertain("the blocking command was sent more than once".to_owned()))
+                }
+                Ok(reply) => Ok(reply),
+                Err(error) => Err(final_error(&error, bundle.is_repeated)),
+            };
         };
 
         // The bundle goes only to the sequencer that its sender has named, so it is passed on at most once.

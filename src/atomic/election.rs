@@ -11,7 +11,7 @@ use dynamomini_model::types::NodeId;
 use dynamomini_wire::election::{Delay, Probed, Term};
 use smallvec::SmallVec;
 
-/// The delay above which a sequencer offers to resign.
+/// The delay above which a sequencer offers to resign, which is a quarter of a second.
 const DELAY_MAX: Delay = Delay(250);
 /// The factor by which the successor of such a sequencer must be faster. Owners that are all slow thus keep their sequencer.
 const SPEEDUP_MIN: u32 = 4;

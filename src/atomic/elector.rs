@@ -1,7 +1,7 @@
 //! Holds the polls of one namespace's [`election`](super::election), responds to those of other nodes, and chooses the
 //! route of each bundle.
 //!
-//! There are no heartbeats. A node probes the sequencer only while one of its bundles is waiting.
+//! There are no heartbeats. The sequencer is probed only while some bundle is waiting for it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,8 +34,8 @@ use crate::upgrade;
 
 /// The time between the probes for a long poll. There may be thousands of these requests.
 const LONG_POLL_PROBE_INTERVAL: Duration = Duration::from_millis(600);
-/// The time for which a sequencer that has announced a long batch may ignore probes, in replica timeouts.
-const BUSY_TIMEOUTS: u32 = 2;
+/// The time between the polls about a sequencer that responds, but is slow.
+const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The round trips that count towards an owner's delay. A batch takes two if it loads keys.
 const BATCH_ROUND_TRIPS: u32 = 2;
 /// The delay that retransmissions are assumed to add on a link that loses all packets, and in proportion on any other.
@@ -208,7 +208,7 @@ impl Elector {
     /// Probes the first node of a route, and polls the owners if that node is silent or slow.
     async fn check(self: &Arc<Self>, route: Route) {
         if route.term.is_none() {
-            if upgrade::has_failed(&self.coordinator, route.hop).await {
+            if upgrade::probe(&self.coordinator, route.hop).await == Probed::Silent {
                 self.changed.notify_waiters();
             }
             return;
@@ -216,10 +216,47 @@ impl Elector {
         let is_suspect = match self.probe(route.hop).await {
             Probed::Silent => true,
             Probed::Busy => false,
-            Probed::Responded(delay) => offers_to_resign(delay) || self.link_quality(route.hop) != LinkQuality::Good,
+            Probed::Responded(delay) => {
+                let is_slow = offers_to_resign(delay) || self.link_quality(route.hop) != LinkQuality::Good;
+                is_slow
+                    && self
+                        .latest_poll
+                        .lock()
+                        .await
+                        .as_ref()
+                        .is_none_or(|poll| poll.ended.elapsed() >= SLOW_POLL_INTERVAL)
+            }
         };
         if is_suspect {
             self.poll().await;
+        }
+    }
+
+    /// Checks whether the current route uses other nodes than `failed`.
+    pub(super) fn has_other_route(&self, failed: Option<Route>) -> bool {
+        let nodes_of = |route: Route| (route.hop, route.sequencer());
+        self.route().is_some_and(|route| Some(nodes_of(route)) != failed.map(nodes_of))
+    }
+
+    /// Polls the owners after a bundle has failed, unless another route is known first. Returns the poll if it has ended.
+    pub(super) async fn find_other_route(self: &Arc<Self>, failed: Option<Route>) -> Option<Arc<PollResult>> {
+        if let Some(Route { hop, term: None }) = failed {
+            upgrade::leave(&self.coordinator, hop);
+            return None;
+        }
+        let found = async {
+            loop {
+                let changed = self.changed.notified();
+                if self.has_other_route(failed) {
+                    return;
+                }
+                changed.await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = found => None,
+            poll = self.poll() => poll,
         }
     }
 
@@ -255,9 +292,8 @@ impl Elector {
         let mut poll = self.election.lock().start_poll(&owners);
         let incumbent = poll.incumbent();
         let is_voter = poll.voters().any(|voter| voter == coordinator.id);
-        let interval = owners.iter().map(|owner| probe_interval(coordinator, *owner)).max().unwrap_or_default();
-        // A voter's own probe takes longer if its link to the sequencer is slower than this node's links.
-        let timeout = 2 * interval + coordinator.timeouts.replica / 2;
+        let interval = self.longest_probe_interval(&owners);
+        let timeout = self.indirect_probe_timeout(&owners);
 
         let options = CallOptions { layout: Some(coordinator.view().version()), ..CallOptions::internal(timeout) };
         let mut reports = FuturesUnordered::new();
@@ -302,6 +338,15 @@ impl Elector {
         PollResult { poll, failures, ended: Instant::now() }
     }
 
+    fn longest_probe_interval(&self, owners: &[NodeId]) -> Duration {
+        owners.iter().map(|owner| probe_interval(&self.coordinator, *owner)).max().unwrap_or_default()
+    }
+
+    /// Returns the time that an owner gets to probe a node, whose link to that owner may be slower than this node's links.
+    fn indirect_probe_timeout(&self, owners: &[NodeId]) -> Duration {
+        2 * self.longest_probe_interval(owners) + self.coordinator.timeouts.replica / 2
+    }
+
     /// Returns the error for a bundle that has failed, if the poll has shown that no majority of the owners responds.
     pub(super) fn quorum_error(&self, result: &PollResult, verb: Verb, may_have_applied: bool) -> Option<ServeError> {
         let PollResult { poll, failures, .. } = result;
@@ -315,7 +360,7 @@ impl Elector {
         if !self.coordinator.peer(node).is_connected() {
             return Err(PeerError { reason: "is not connected".into(), maybe_executed: false });
         }
-        let is_busy = self.is_busy() && self.sequencer() == Some(self.coordinator.id);
+        let is_busy = (self.sequencer() == Some(self.coordinator.id)).then(|| self.is_busy());
         let query = OwnerQuery { namespace: self.place.namespace.clone(), term: self.term(), is_busy, probe };
         match self.coordinator.peers.send(node, Request::Owner(query), options).await? {
             Reply::Owner(report) => {
@@ -329,8 +374,10 @@ impl Elector {
     /// Responds to another node's query.
     pub(super) async fn serve(&self, query: OwnerQuery) -> OwnerReport {
         self.observe(query.term);
-        if query.is_busy && query.term.map(|term| term.sequencer) == self.sequencer() {
-            *self.busy_until.lock() = Some(Instant::now() + BUSY_TIMEOUTS * self.coordinator.timeouts.replica);
+        if let Some(is_busy) = query.is_busy
+            && query.term.map(|term| term.sequencer) == self.sequencer()
+        {
+            *self.busy_until.lock() = is_busy.then(|| Instant::now() + self.coordinator.timeouts.replica);
         }
         let probed = OptionFuture::from(query.probe.map(|node| self.probe(node))).await;
         OwnerReport { term: self.term(), delay: self.delay(), probed }
@@ -341,6 +388,9 @@ impl Elector {
         let coordinator = &self.coordinator;
         if node == coordinator.id {
             return Probed::Responded(self.delay());
+        }
+        if coordinator.peer(node).runs_release_0_4() {
+            return upgrade::probe(coordinator, node).await;
         }
         let activity = coordinator.peer(node).activity();
         let options = CallOptions::internal(probe_interval(coordinator, node));
@@ -362,17 +412,21 @@ impl Elector {
     pub(super) async fn is_running(&self, node: NodeId) -> bool {
         let coordinator = &self.coordinator;
         let is_direct = self.link_quality(node) < LinkQuality::Silent;
-        if is_direct && failover::probe(coordinator, node).await {
-            return true;
+        if is_direct {
+            if failover::probe(coordinator, node).await {
+                return true;
+            }
+            coordinator.peers.mark_silent(node);
         }
 
         let mut probes = FuturesUnordered::new();
         if !is_direct && coordinator.peer(node).is_connected() {
             probes.push(failover::probe(coordinator, node));
         }
-        for owner in self.owners() {
+        let owners = self.owners();
+        let timeout = self.indirect_probe_timeout(&owners);
+        for owner in owners {
             if owner != node && owner != coordinator.id && self.link_quality(owner) < LinkQuality::Silent {
-                let timeout = probe_interval(coordinator, owner) + probe_interval(coordinator, node);
                 let report = self.query(owner, Some(node), CallOptions::internal(timeout));
                 probes.push(Box::pin(async {
                     matches!(report.await, Ok(OwnerReport { probed: Some(Probed::Responded(_)), .. }))
@@ -407,7 +461,9 @@ impl Elector {
         for node in owners.iter().copied() {
             let peer = coordinator.peer(node);
             if node == coordinator.id || coordinator.serves(node, ReadScope::Any) && !peer.seems_stopped() {
-                let retransmissions = RETRANSMISSION_DELAY.mul_f64(peer.loss().clamp(0.0, 1.0));
+                // A slow link loses packets because this node fills it, which any sequencer would do.
+                let loss = if peer.has_slow_link() { 0.0 } else { peer.loss().clamp(0.0, 1.0) };
+                let retransmissions = RETRANSMISSION_DELAY.mul_f64(loss);
                 delays.push(BATCH_ROUND_TRIPS * peer.rtt().unwrap_or_default() + retransmissions);
             }
         }
@@ -426,12 +482,20 @@ impl Elector {
         let timeout = self.coordinator.timeouts.replica;
         let now = Instant::now();
         let mut busy_until = self.busy_until.lock();
-        if busy_until.is_some_and(|until| now + timeout < until) {
+        if busy_until.is_some_and(|until| now + timeout * 2 / 3 < until) {
             return;
         }
-        *busy_until = Some(now + BUSY_TIMEOUTS * timeout);
+        *busy_until = Some(now + timeout);
         drop(busy_until);
         self.announce();
+    }
+
+    /// Withdraws the announcement of a long batch, if there is one.
+    pub(super) fn end_long_batch(self: &Arc<Self>) {
+        let was_busy = self.busy_until.lock().take().is_some();
+        if was_busy {
+            self.announce();
+        }
     }
 
     /// Exchanges terms with the other owners in the background.

@@ -229,6 +229,7 @@ impl Sequencer {
         let meters = self.coordinator.meters.clone();
         let fence_count = self.coordinator.replica.fence_count();
         let result = self.run_batch(inbox).await;
+        self.elector.end_long_batch();
         self.draft.batch.memory = BatchMemory::default();
         if !matches!(result, Ok(Ending::Committed)) {
             // Without the register, nothing is known about the other keys.
@@ -380,8 +381,7 @@ impl Sequencer {
         };
 
         if let Some((publication, awaited)) = notifications {
-            // After this error, the bundles are repeated at another sequencer, which finds the notifications in the
-            // register.
+            // After this error, the bundles are repeated, and their batch finds the notifications in the register.
             let receivers = self
                 .publish(publication, Origin::Commit)
                 .map_err(|error| ServeError::uncertain(error.bare_reason()))?;

@@ -237,8 +237,9 @@ impl AtomicNamespaces {
 
     /// Checks whether a sender that runs release 0.4.0 should keep waiting for this node.
     pub fn is_progressing(&self, bundle: &BundleId) -> bool {
-        let place = self.with_outbox(&bundle.namespace, |outbox| outbox.place.clone());
-        place.is_ok_and(|place| !offers_to_resign(self.delivery.elector(&place).delay()))
+        let Ok(place) = self.with_outbox(&bundle.namespace, |outbox| outbox.place.clone()) else { return false };
+        let elector = self.delivery.elector(&place);
+        elector.is_busy() || !offers_to_resign(elector.delay())
     }
 
     fn with_outbox<T>(&self, namespace: &Namespace, f: impl FnOnce(&mut Outbox) -> T) -> Result<T, ServeError> {

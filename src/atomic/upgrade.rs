@@ -1,4 +1,4 @@
-//! The choice of the sequencer while an owner runs release 0.4.0, which takes no part in elections.
+//! The choice of the sequencer while a reachable owner runs release 0.4.0, which takes no part in elections.
 //!
 //! Each sender then uses the first of the fittest owners, as that release does, and an owner runs every bundle that it
 //! receives. Senders that disagree start competing sequencers, which only costs time.
@@ -6,6 +6,7 @@
 use dynamomini_coordinator::consensus::fitness;
 use dynamomini_coordinator::{Coordinator, failover};
 use dynamomini_model::types::NodeId;
+use dynamomini_wire::election::{Delay, Probed};
 
 pub(super) fn has_old_owner(coordinator: &Coordinator, owners: &[NodeId]) -> bool {
     owners.iter().any(|owner| coordinator.peer(*owner).runs_release_0_4())
@@ -15,15 +16,20 @@ pub(super) fn sequencer(coordinator: &Coordinator, owners: &[NodeId]) -> Option<
     owners.iter().copied().min_by_key(|owner| fitness(coordinator, *owner))
 }
 
-/// Probes an owner, and returns whether it is silent. A silent owner then ranks behind the others.
-pub(super) async fn has_failed(coordinator: &Coordinator, node: NodeId) -> bool {
+/// Probes a node with a request that release 0.4.0 knows. A silent node then ranks behind the others.
+pub(super) async fn probe(coordinator: &Coordinator, node: NodeId) -> Probed {
     let activity = coordinator.peer(node).activity();
-    if node == coordinator.id
-        || failover::probe(coordinator, node).await
-        || coordinator.peer(node).activity() > activity
-    {
-        return false;
+    if node == coordinator.id || failover::probe(coordinator, node).await {
+        return Probed::Responded(Delay(0));
+    }
+    if coordinator.peer(node).activity() > activity {
+        return Probed::Busy;
     }
     coordinator.peers.mark_silent(node);
-    true
+    Probed::Silent
+}
+
+/// Briefly ranks an owner behind the others, because a bundle has failed there. It may be shutting down for its upgrade.
+pub(super) fn leave(coordinator: &Coordinator, node: NodeId) {
+    coordinator.peers.avoid(node);
 }

@@ -215,7 +215,7 @@ impl Forwarding {
 }
 
 /// Checks whether an owner has missed its quorum for lack of a node that works as far as this node knows. Otherwise every
-/// owner would fail alike, and avoiding them would only make this node compete with their proposers and sequencers.
+/// owner would fail alike, and avoiding them would only make this node compete with their proposers.
 pub(crate) fn misses_working_node(error: &ServeError, base: &NodeHandles) -> bool {
     let ServeError::Quorum(quorum) = error else { return false };
     let is_working = |node| base.serves(node, ReadScope::All) && base.peer(node).state() == PeerState::Responsive;

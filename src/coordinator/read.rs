@@ -17,6 +17,7 @@ use std::time::Duration;
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_gossip::members::peers::{CallOptions, PeerError};
+use dynamomini_model::internal_key::InternalKey;
 use dynamomini_model::record;
 use dynamomini_model::record::PartialState;
 use dynamomini_model::types::NodeId;
@@ -494,7 +495,9 @@ impl Read {
         match submission.and_then(|submission| Ok((consensus::locate(step.shared, &submission, scope)?, submission))) {
             Ok((key, submission)) => {
                 let respond = Box::new(move |result| sender.send(Response::Applied(result)));
-                consensus::submit(key, Pending::new(submission, scope, respond), step);
+                // A register is read by its sequencer, and the preferred owner may be the one that it has replaced.
+                let is_pinned = record::internal_kind(&self.key.key) == Some(InternalKey::Register);
+                consensus::submit(key, Pending { is_pinned, ..Pending::new(submission, scope, respond) }, step);
                 Status::Running
             }
             Err(error) => self.finish(Err(error)),

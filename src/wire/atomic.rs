@@ -72,11 +72,6 @@ impl Bundle {
         Duration::from_millis(self.transactions.iter().map(|(_, margin_ms)| *margin_ms).min().unwrap_or(0))
     }
 
-    /// Returns the bundle's identity.
-    pub fn id(&self) -> BundleId {
-        BundleId { namespace: self.namespace.clone(), session: self.session, sequence: self.sequence }
-    }
-
     /// Returns the earliest protocol version that has all of the transactions.
     pub fn protocol(&self) -> u8 {
         use Transaction::{AcquireLease, Clear, Evict, Expire, Load, StartClearing, StartSnapshot};

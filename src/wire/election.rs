@@ -28,8 +28,8 @@ pub struct OwnerQuery {
     pub namespace: Namespace,
     /// The greatest term that the sender knows.
     pub term: Option<Term>,
-    /// Whether the sender is the sequencer, and runs a batch that may delay its responses to probes.
-    pub is_busy: bool,
+    /// Present if the sender is the sequencer. It tells whether a long batch may delay the sender's responses to probes.
+    pub is_busy: Option<bool>,
     /// A node that the receiver must probe before it responds.
     pub probe: Option<NodeId>,
 }
@@ -65,7 +65,10 @@ mod tests {
     fn encoding_is_stable() {
         let term = Some(Term { number: 7, sequencer: NodeId(2) });
         let namespace = Namespace::new("n").unwrap();
-        assert_eq!(hex(&OwnerQuery { namespace, term, is_busy: true, probe: Some(NodeId(3)) }), "016e010702010103");
+        assert_eq!(
+            hex(&OwnerQuery { namespace, term, is_busy: Some(true), probe: Some(NodeId(3)) }),
+            "016e01070201010103"
+        );
         let report = OwnerReport { term, delay: Delay(4), probed: Some(Probed::Responded(Delay(5))) };
         assert_eq!(hex(&report), "01070204010205");
     }
