@@ -84,10 +84,10 @@ impl Poll {
             return None;
         }
         let is_lost = self.votes.iter().filter(|vote| vote.probed == Probed::Silent).count() >= self.majority();
-        let resigning_delay = self.probes().find_map(|probed| match probed {
-            Probed::Responded(delay) if offers_to_resign(delay) => Some(delay),
-            _ => None,
-        });
+        // The probes have found the sequencer at different times, and one good report outweighs the others.
+        let delays =
+            self.probes().filter_map(|probed| if let Probed::Responded(delay) = probed { Some(delay) } else { None });
+        let resigning_delay = delays.min().filter(|delay| offers_to_resign(*delay));
         let is_much_faster =
             |vote: &Vote| resigning_delay.is_some_and(|delay| vote.delay.0.saturating_mul(SPEEDUP_MIN) < delay.0);
 

@@ -48,6 +48,7 @@ fn slow_sequencer_resigns_only_for_a_much_faster_owner() {
     let slow = Probed::Responded(SLOW);
     assert_eq!(sequencer_after(3, &[(SLOW, slow), (Delay(SLOW.0 / 2), slow)]), 0);
     assert_eq!(sequencer_after(3, &[(SLOW, slow), (FAST, slow)]), 2);
+    assert_eq!(sequencer_after(3, &[(FAST, slow), (FAST, Probed::Responded(FAST))]), 0);
     assert_eq!(sequencer_after(5, &[(FAST, slow)]), 0, "two of five owners are no majority");
     let unusable = (Delay::UNUSABLE, Probed::Responded(Delay::UNUSABLE));
     assert_eq!(sequencer_after(3, &[unusable, unusable]), 0);
