@@ -192,6 +192,12 @@ impl Network {
         change(state.links.entry((from, to)).or_insert(default));
     }
 
+    /// Returns the conditions from one host to another.
+    pub(crate) fn conditions(&self, from: IpAddr, to: IpAddr) -> Conditions {
+        let state = self.lock();
+        state.links.get(&(from, to)).unwrap_or(&state.default).clone()
+    }
+
     /// Changes the conditions between two hosts in both directions.
     pub(crate) fn set_both(&self, one: IpAddr, other: IpAddr, change: impl Fn(&mut Conditions)) {
         self.set(one, other, &change);

@@ -27,6 +27,8 @@ use crate::swarm::violation::{Symptom, Violation};
 
 /// The longest latency of a disk from which its average is sure to count as slow.
 const NOTICEABLE_DELAY: Duration = Duration::from_secs(2);
+/// The loss from which even an idle link, with about one packet per second, has the four recent losses that `doctor` needs.
+const NOTICEABLE_LOSS: f64 = 0.25;
 /// The error of a clock that no delay of a report can hide.
 const NOTICEABLE_SKEW: Duration = Duration::from_secs(5);
 
@@ -182,7 +184,12 @@ impl<'a> Inspection<'a> {
         match impairment.fault {
             Fault::Isolate | Fault::Partition | Fault::CutLink | Fault::CutOutbound | Fault::CutInbound => true,
             Fault::Stall | Fault::Pause | Fault::Stop | Fault::Kill | Fault::PowerCut | Fault::LoseDisk => true,
-            Fault::LowMemory | Fault::HungDisk | Fault::Loss => true,
+            Fault::LowMemory | Fault::HungDisk => true,
+            Fault::Loss => {
+                let peer = impairment.node % NODES_MAX + 1;
+                self.cluster.network.conditions(address(impairment.node).ip(), address(peer).ip()).loss
+                    >= NOTICEABLE_LOSS
+            }
             // A node notices a full disk only when a file has to grow.
             Fault::FullDisk | Fault::SmallDisk => self.is_read_only(impairment.node),
             Fault::SlowDisk => is_undisturbed && disk.faults().slow.is_some_and(|(_, max)| max >= NOTICEABLE_DELAY),

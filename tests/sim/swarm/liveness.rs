@@ -217,7 +217,8 @@ impl<'a> Request<'a> {
             // The precaution after a power cut needs one other owner of each partition.
             let is_absent = |other: &&&Impairment| {
                 let is_down = other.fault.layer() == Layer::Process && other.scope != Scope::Recovery;
-                let offers_no_records = other.fault == Fault::LoseDisk || other.is_out_of_date;
+                let offers_no_records =
+                    matches!(other.fault, Fault::LoseDisk | Fault::HungDisk) || other.is_out_of_date;
                 other.node != one.node && (is_down || offers_no_records)
             };
             let absent: BTreeSet<usize> = self.impairments.iter().filter(is_absent).map(|other| other.node).collect();
