@@ -223,6 +223,7 @@ impl Meters {
     }
 
     /// Returns the plain counters, each with its name in the status report and its help text.
+    #[expect(clippy::too_many_lines, reason = "this is a table with a row for each counter")]
     pub fn counters(&self) -> [(&'static str, &'static str, &Counter); 49] {
         [
             ("puts", "Keys written or deleted through this node, or forwarded by it.", &self.puts),
