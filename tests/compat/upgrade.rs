@@ -1,8 +1,8 @@
 //! A rolling upgrade of three nodes while clients of both versions send requests and verify the responses. The test
 //! includes a crash, and a rollback before the last node is upgraded.
 //!
-//! Plain reads and writes must never fail. Conditional writes may fail while a node restarts, but they must be safe
-//! throughout, and must succeed through every node while the nodes run different versions.
+//! Plain reads and writes, and commands in an atomic namespace, must never fail. Conditional writes may fail while a node
+//! restarts, but they must be safe throughout, and must succeed through every node while the nodes run different versions.
 
 use std::path::Path;
 
@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use crate::processes::{Cluster, command, eventually, output, program_path, stderr};
 use crate::released::{PREVIOUS, previous_program, run};
-use crate::resp::redis;
+use crate::resp::{self, redis};
 use crate::steady::{Load, run_until};
 use crate::workload::Workload;
 use crate::{atomic_data, stream_data};
@@ -54,6 +54,7 @@ async fn launch(cluster: &mut Cluster, node: usize, program: &str) {
 async fn upgrade(cluster: &mut Cluster, node: usize) {
     cluster.stop(node).await;
     launch(cluster, node, program_path()).await;
+    wait_until_caught_up(cluster, node).await;
 }
 
 async fn crash(cluster: &mut Cluster, node: usize) {
@@ -65,7 +66,10 @@ async fn crash(cluster: &mut Cluster, node: usize) {
 async fn roll_back(cluster: &mut Cluster, node: usize) {
     cluster.stop(node).await;
     launch(cluster, node, previous_program()).await;
+    wait_until_caught_up(cluster, node).await;
+}
 
+async fn wait_until_caught_up(cluster: &Cluster, node: usize) {
     let (client, name) = (cluster.client().await, cluster.name(node));
     eventually("the node has caught up", async || {
         client.status(&name).await.is_ok_and(|status| status.health == "ok" && status.not_ready.is_empty())
@@ -80,6 +84,12 @@ async fn rolling_upgrade() {
     let mut cluster = Cluster::start_from(old, &SETTINGS).await;
     let config = cluster.client_config();
     run(old, &config, &[&["bench", "load"][..], &DATA_SET].concat()).await;
+    run(old, &config, &["namespace", "create", atomic_data::NAMESPACE, "--atomic"]).await;
+    for node in 0..cluster.size() {
+        let address = cluster.field(node, "redis");
+        let is_atomic = async || resp::call(address, "SELECT 4\r\nMSETNX a 1 b 2").await.is_ok();
+        eventually("the node serves the atomic namespace", is_atomic).await;
+    }
 
     let client = cluster.client().await;
     let workload = Workload::new(&cluster).await;

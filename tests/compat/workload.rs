@@ -25,7 +25,8 @@ pub(crate) struct Workload {
     nodes: Vec<Node>,
     native: Counter,
     redis: Counter,
-    plain_failures: RefCell<Vec<String>>,
+    /// The failures of the commands that must succeed: plain ones, and those in the atomic namespace.
+    failures: RefCell<Vec<String>>,
     stopped: Cell<bool>,
 }
 
@@ -37,6 +38,8 @@ struct Node {
     generation: Cell<u32>,
     /// Number of confirmed `SET`s through this node. Each is confirmed by a `GET` through the next node.
     plain_successes: Cell<usize>,
+    /// Number of confirmed increments in the atomic namespace through this node.
+    atomic_successes: Cell<usize>,
 }
 
 impl Node {
@@ -119,21 +122,28 @@ impl Workload {
                 redis_address: cluster.field(node, "redis").to_owned(),
                 generation: Cell::new(0),
                 plain_successes: Cell::new(0),
+                atomic_successes: Cell::new(0),
             });
         }
         Self {
             nodes,
             native: Counter::default(),
             redis: Counter::default(),
-            plain_failures: RefCell::default(),
+            failures: RefCell::default(),
             stopped: Cell::new(false),
         }
     }
 
     /// Runs the workers of all nodes until [`Self::stop`] is called.
     pub(crate) async fn run(&self) {
-        let workers =
-            async |node| tokio::join!(self.native_worker(node), self.redis_worker(node), self.plain_worker(node));
+        let workers = async |node| {
+            tokio::join!(
+                self.native_worker(node),
+                self.redis_worker(node),
+                self.plain_worker(node),
+                self.atomic_worker(node)
+            )
+        };
         join_all((0..self.nodes.len()).map(workers)).await;
     }
 
@@ -145,8 +155,8 @@ impl Workload {
         self.stopped.get()
     }
 
-    /// Takes a node out of service while `restart` runs, as a load balancer would. Then waits until a plain `SET` has
-    /// succeeded through every node.
+    /// Takes a node out of service while `restart` runs, as a load balancer would. Then waits until a plain `SET` and an
+    /// atomic increment have succeeded through every node.
     pub(crate) async fn while_out_of_service(&self, node: usize, restart: impl Future<Output = ()>) {
         let generation = &self.nodes[node].generation;
         generation.set(generation.get() + 1);
@@ -154,10 +164,11 @@ impl Workload {
         generation.set(generation.get() + 1);
 
         for node in &self.nodes {
-            let before = node.plain_successes.get();
-            eventually("SET and GET succeed", async || {
-                assert_eq!(*self.plain_failures.borrow(), [""; 0]);
-                node.plain_successes.get() > before
+            let plain_before = node.plain_successes.get();
+            let atomic_before = node.atomic_successes.get();
+            eventually("SET, GET and INCR succeed", async || {
+                assert_eq!(*self.failures.borrow(), [""; 0]);
+                node.plain_successes.get() > plain_before && node.atomic_successes.get() > atomic_before
             })
             .await;
         }
@@ -177,7 +188,7 @@ impl Workload {
 
     /// Checks the outcome through every node. The workers must have stopped.
     pub(crate) async fn check(&self) {
-        assert_eq!(*self.plain_failures.borrow(), [""; 0]);
+        assert_eq!(*self.failures.borrow(), [""; 0]);
         for node in &self.nodes {
             let all = GetOptions { r: Some(Consistency::All), ..GetOptions::default() };
             self.native.check(NATIVE_KEY, &merge_siblings(&node.client.get_with(NATIVE_KEY, all).await.unwrap()));
@@ -229,7 +240,24 @@ impl Workload {
         }
     }
 
-    /// Sends a plain command and returns whether it succeeded. A wrong response always fails the test. An error fails
+    /// Repeatedly increments a counter in database 4, which must be atomic, and checks that each increment is applied once.
+    async fn atomic_worker(&self, node: usize) {
+        let mut key = 0;
+        let mut count = 0;
+        while self.next_turn(node).await {
+            count += 1;
+            let command = format!("SELECT 4\r\nINCR {node}/{key}");
+            if self.expect_response(node, &command, &format!("OK {count}")).await {
+                self.nodes[node].atomic_successes.update(|count| count + 1);
+            } else {
+                // The increment may have been applied.
+                key += 1;
+                count = 0;
+            }
+        }
+    }
+
+    /// Sends a command and returns whether it succeeded. A wrong response always fails the test. An error fails
     /// it too, unless the node left service while the command was in flight.
     async fn expect_response(&self, node: usize, command: &str, expected: &str) -> bool {
         let Node { redis_address, generation, .. } = &self.nodes[node];
@@ -237,7 +265,7 @@ impl Workload {
         match resp::call(redis_address, command).await {
             Ok(response) if response == expected => return true,
             Err(_) if generation.get() != generation_before => {}
-            outcome => self.plain_failures.borrow_mut().push(format!("node {node}: {command}: {outcome:?}")),
+            outcome => self.failures.borrow_mut().push(format!("node {node}: {command}: {outcome:?}")),
         }
         false
     }
