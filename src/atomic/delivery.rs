@@ -323,10 +323,13 @@ fn is_upkeep(transactions: &[(Transaction, u64)]) -> bool {
             .all(|(transaction, _)| matches!(transaction, Transaction::Flush | Transaction::Expire(_)))
 }
 
-/// Checks whether one of these owners is connected, but reports that its store is down.
+/// Checks whether the store of one of these owners is down, although that owner is this node or is connected.
 pub(super) fn has_failed_store(coordinator: &Coordinator, owners: &[NodeId]) -> bool {
-    let mut peers = owners.iter().map(|node| coordinator.peer(*node));
-    peers.any(|peer| peer.is_connected() && peer.storage() == StorageHealth::Down)
+    owners.iter().any(|node| {
+        let peer = coordinator.peer(*node);
+        let storage = if *node == coordinator.id { coordinator.replica.health_status() } else { peer.storage() };
+        peer.is_connected() && storage == StorageHealth::Down
+    })
 }
 
 fn sequencer_error(view: &ClusterView, node: NodeId, error: PeerError) -> ServeError {
