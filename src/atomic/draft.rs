@@ -637,7 +637,9 @@ impl DraftState {
     /// as a miss. Returns `None` if the keys must be listed instead.
     fn count_keys(&mut self, may_give_up: bool) -> Option<usize> {
         if self.batch.header.flush_number().is_some() {
-            // The owners still count the deleted keys.
+            // The owners still count the deleted keys. If the keys written since are unknown, the caller lists all
+            // records, which is slow but exact. A count in the register would need the previous state of every
+            // written key.
             return self.keys_since_flush(b"").map(|keys| keys.len());
         }
         let mut count = 0;

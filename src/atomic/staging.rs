@@ -336,6 +336,7 @@ impl StagedRecord {
     }
 
     /// Makes one owner store `records`, which are the staged changes except for those of the `superseded` keys.
+    /// Another owner unpacks its own copy of the staged record, and is sent the records only if it cannot.
     async fn unpack_on(
         &self,
         owner: &Owner,

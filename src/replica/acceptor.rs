@@ -101,7 +101,8 @@ struct Corrupt {
     is_incomplete: bool,
 }
 
-/// The keys that the acceptor keeps on disk. A list is `None` if it could include any key.
+/// The keys that the acceptor keeps on disk. A list is `None` if it could include any key, as it does
+/// once it has outgrown `LIST_BYTES_MAX`. The lists are stored in the same batch as the records that change them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct KeyLists {
     pub(crate) unvoted: Option<Vec<StorageKey>>,
@@ -109,7 +110,7 @@ pub(crate) struct KeyLists {
 }
 
 impl Default for KeyLists {
-    /// Returns the lists of a store that has no valid ones.
+    /// Returns the lists of a store that has no valid ones: any key may be unvoted, and none counts as corrupt.
     fn default() -> Self {
         Self { unvoted: None, corrupt: Some(Vec::new()) }
     }

@@ -17,7 +17,8 @@
 //!
 //! The estimate can still be too low by the transit time of the fastest request. It can be too high by the amount that
 //! the two clocks drift apart in two minutes. If the sender's monotonic clock stops while the connection survives, as in
-//! a suspended virtual machine, the estimate is too high by that time for up to two minutes.
+//! a suspended virtual machine, the estimate is too high by that time for up to two minutes. The sender's TTLs are then
+//! shortened by the length of the suspension, and its writes are rejected if that was longer than their timeout.
 
 use std::time::Duration;
 

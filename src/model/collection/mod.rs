@@ -57,7 +57,9 @@ pub fn is_stream(stored: &[u8]) -> bool {
     stored.strip_prefix(&MAGIC).is_some_and(|rest| rest.starts_with(&[STREAM_VERSION, ValueKind::Stream as u8]))
 }
 
-/// Checks whether the first bytes of a stored value prove that it is a string that is stored verbatim.
+/// Checks whether the first bytes of a stored value prove that it is a string that is stored verbatim. If they do
+/// not, `TYPE` and `STRLEN` must read the whole value, because only that tells a collection from a string that
+/// looks like one.
 pub fn is_plain_string(prefix: &[u8]) -> bool {
     prefix.iter().zip(&MAGIC).any(|(byte, magic)| byte != magic)
 }
