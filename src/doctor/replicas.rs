@@ -51,7 +51,7 @@ fn out_of_date(queries: &[QueryResult]) -> Option<Finding> {
     let evidence = if *is_returning {
         format!("{member} has come back, and is comparing its records with those of the other owners")
     } else {
-        format!("the other members collect garbage without {member}, and accept none of its records")
+        format!("the other members collect tombstones without {member}, and accept none of its records")
     };
     Some(Finding {
         kind: Kind::MemberOutOfDate,

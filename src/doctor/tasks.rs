@@ -52,10 +52,10 @@ fn waiting_for(member: &NodeName, tasks: &[&Task], prefixes: &[String], remedy: 
         total => format!("{} ({} of {total} done)", task.what, task.done),
     };
     let is_change = |task: &&Task| matches!(task.kind, TaskKind::Rebalance | TaskKind::Copy);
-    let subject = if tasks.iter().any(is_change) { "the ownership change" } else { "the upkeep of some partitions" };
+    let subject = if tasks.iter().any(is_change) { "the ownership change" } else { "the repair of some partitions" };
     let mut evidence = format!("waiting tasks: {}", list(tasks.iter().map(describe)));
     if tasks.iter().copied().any(is_settling) {
-        evidence.push_str("; until a node has settled, some requests take extra round trips");
+        evidence.push_str("; until promises are recovered, some requests take extra round trips");
     }
     Some(Finding {
         kind: Kind::TaskWaiting,

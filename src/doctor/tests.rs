@@ -591,7 +591,7 @@ fn findings_before_and_after_a_member_is_out_of_date() {
         kind: TaskKind::Repair,
         node: name("n1"),
         state: TaskState::Running,
-        what: "n1 settles its consensus promises".to_owned(),
+        what: "n1 recovers its consensus promises".to_owned(),
         change: 0,
         done: 0,
         total: 0,

@@ -352,7 +352,7 @@ fn tombstones(core: &Core) -> Vec<Family> {
     let blocker = status.blocked.map(|(blocker, _)| blocker);
     let mut blocked = Family::new(
         "dynamomini_tombstones_blocked",
-        "Tombstones that garbage collection cannot remove now, by reason.",
+        "Tombstones that this node is unable to collect at the moment, by reason.",
     );
     for reason in Blocker::ALL {
         let count = if blocker == Some(reason) { status.tombstones } else { 0 };

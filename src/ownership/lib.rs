@@ -198,7 +198,7 @@ impl Rebalancer {
             let gate = self.replica.gate();
             gate.wait_for_check(Instant::now() + propose::VOTE_TIMEOUT / 2).await;
             if gate.is_startup_check_pending() && !gate.is_blocked_by_full_disk() {
-                return Err(ServeError::Unavailable("does not vote until its startup check has finished".to_owned()));
+                return Err(ServeError::Unavailable("does not vote until it has checked its store".to_owned()));
             }
         }
 

@@ -95,7 +95,7 @@ async fn record_absence(rebalancer: &Arc<Rebalancer>, agreed: &ClusterView, memb
     coverage::reached(Branch::MemberOutOfDate);
     tracing::warn!(
         member = %agreed.name_of(member),
-        "a member is out of date; garbage collection continues without it, and it catches up when it returns"
+        "a member is out of date; tombstone collection continues without it, and it catches up when it returns"
     );
     Ok(())
 }

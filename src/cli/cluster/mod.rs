@@ -51,10 +51,10 @@ enum Command {
 Every change to the layout creates a new layout version. During an ownership change, three extra columns show which \
 version each member has reached.
 
-ADOPTED    the version that the member uses
-CONFIRMED  the version that the member enforces. The member has finished the requests that it started under older
+USES       the version that the member uses
+ENFORCES   the version that the member enforces. The member has finished the requests that it started under older
            versions, and rejects new requests that use an older version
-COPIED     the version for which copying is complete: the member has all the data that this version assigns to it")]
+HAS DATA   the version for which copying is complete: the member has all the data that this version assigns to it")]
     Show {
         #[command(flatten)]
         connect: Connect,

@@ -34,7 +34,7 @@ fn members(survey: &LayoutSurvey) -> Vec<(&NodeName, &Role)> {
 }
 
 fn text(survey: &LayoutSurvey) -> String {
-    let mut rows = vec![row(["NODE", "STATE", "ZONE", "WEIGHT", "QUIC", "REPLACES", "ADOPTED", "CONFIRMED", "COPIED"])];
+    let mut rows = vec![row(["NODE", "STATE", "ZONE", "WEIGHT", "QUIC", "REPLACES", "USES", "ENFORCES", "HAS DATA"])];
     let mut problems = String::new();
     for (name, role) in members(survey) {
         let response = survey.responses.iter().find(|(node, _)| node == name).map(|(_, status)| status);
@@ -63,7 +63,7 @@ fn text(survey: &LayoutSurvey) -> String {
         ]));
     }
     if survey.layout.next.is_none() {
-        // Drop the ADOPTED, CONFIRMED and COPIED columns, which matter only during an ownership change. Also drop
+        // Drop the USES, ENFORCES and HAS DATA columns, which matter only during an ownership change. Also drop
         // REPLACES if no member has replaced another.
         let has_replacement = members(survey).iter().any(|(name, role)| role.seat != **name);
         rows.iter_mut().for_each(|row| row.truncate(5 + usize::from(has_replacement)));

@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, clap::Args)]
 #[command(after_help = "KIND   rebalance: a whole ownership change, such as a node joining or leaving
        copy: one node fetches the partitions that were newly assigned to it
-       shed: one node deletes the partitions that it no longer owns
+       shed: the cleanup, in which one node deletes the partitions that it no longer owns
        repair: an anti-entropy run started with the `repair` command
 STATE  pending, running, paused, done, failed or cancelled
 DONE   the number of completed partitions, out of the total. If namespaces have different replication factors (N),

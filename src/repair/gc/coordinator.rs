@@ -55,7 +55,7 @@ async fn run_round(repairer: &Arc<Repairer>, grace: Duration) -> bool {
         Ok(completed) => {
             coverage::reached_if(completed.purged < completed.due, Branch::GcTreeSkipped);
             repairer.meters.gc_trees_skipped.count(completed.due - completed.purged);
-            tracing::debug!(due = completed.due, purged = completed.purged, "garbage collection round completed");
+            tracing::debug!(due = completed.due, purged = completed.purged, "tombstone collection round completed");
             completed.purged > 0
         }
         Err(_) => {

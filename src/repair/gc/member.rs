@@ -58,7 +58,7 @@ pub(super) struct RoundSession {
 pub fn serve(repairer: &Arc<Repairer>, request: GcRequest) -> BoxFuture<'_, Result<GcReply, ServeError>> {
     Box::pin(async move {
         let Some(reap_after) = repairer.reap_after else {
-            return Ok(GcReply::Rejected("garbage collection is disabled by storage.reap_after_ms = 0".to_owned()));
+            return Ok(GcReply::Rejected("tombstone collection is disabled by storage.reap_after_ms = 0".to_owned()));
         };
         let view = repairer.view();
         let (token, step) = match request {

@@ -160,7 +160,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
                 tracing::warn!(
                     members = list(&awaited),
                     "waiting for members that may hold data which this node lacks; start them, or replace or remove \
-                     them if they are permanently lost; if this node's startup check cannot finish without them, first \
+                     them if they are permanently lost; if this node's store is empty and it waits for them, first \
                      run `dynamomini accept-loss` on this host"
                 );
             }

@@ -29,7 +29,7 @@ use crate::recovery::{RETRY_INTERVAL, awaited, checkpoints};
 use crate::{Repairer, limits};
 
 /// The reason for catching up.
-const OUT_OF_DATE: &str = "the node was absent for so long that the other members collected garbage without it";
+const OUT_OF_DATE: &str = "the node was absent for so long that the other members collected tombstones without it";
 /// The number of partitions that are compared concurrently.
 const CONCURRENCY: usize = 8;
 /// The timeout for another owner's digests.

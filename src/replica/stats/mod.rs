@@ -272,7 +272,7 @@ impl Meters {
             ("trees_built", "Partitions scanned to build their hash trees.", &self.trees_built),
             ("trees_checked", "Partitions rescanned whose hash trees were correct.", &self.trees_checked),
             ("trees_corrected", "Partitions rescanned whose hash trees were wrong.", &self.trees_corrected),
-            ("reaped", "Deleted and expired records that garbage collection removed from this node.", &self.gc_removed),
+            ("reaped", "Deleted and expired records removed here by tombstone collection.", &self.gc_removed),
             (
                 "values_stripped",
                 "Expired records whose values this node freed before removing them.",
@@ -280,12 +280,12 @@ impl Meters {
             ),
             (
                 "reap_disagreed",
-                "Partitions that a garbage collection round skipped because their replicas were not in sync.",
+                "Partitions that a tombstone collection round skipped because their replicas were not in sync.",
                 &self.gc_trees_skipped,
             ),
             (
                 "reap_broken_off",
-                "Garbage collection rounds aborted because a member was down, restarted or was busy.",
+                "Tombstone collection rounds aborted because a member was down, restarted or was busy.",
                 &self.gc_rounds_aborted,
             ),
             ("reads_dropped", "Queued reads dropped because their caller had given up.", &self.reads_dropped),

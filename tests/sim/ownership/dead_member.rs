@@ -244,7 +244,7 @@ fn new_disk_serves_the_partitions_without_the_dead_member() {
             tasks.iter().any(|task| {
                 task.contains("waiting for n5")
                     && task.contains("n2 catches up")
-                    && task.contains("n2 settles")
+                    && task.contains("n2 recovers its consensus")
                     && task.contains("extra round trips")
             })
         };
