@@ -12,6 +12,7 @@ use dynamomini_client::{Client, Written};
 use dynamomini_common::escape::escape;
 use serde_json::json;
 
+use crate::versions::VersionFormat;
 use crate::write::Detail;
 use crate::{Context, output};
 
@@ -38,10 +39,11 @@ pub(crate) async fn run(
         }
 
         let outcomes = write_chunk(client, mode, &chunk).await;
+        let versions = VersionFormat::of_cluster(&client.view());
         let mut text = String::new();
         for (BatchEntry { number, name, .. }, outcome) in chunk.iter().zip(outcomes) {
             (succeeded, failed) = if outcome.is_ok() { (succeeded + 1, failed) } else { (succeeded, failed + 1) };
-            text.push_str(&format_result(context.output.is_json(), detail, *number, name, &outcome));
+            text.push_str(&format_result(context.output.is_json(), detail, &versions, *number, name, &outcome));
         }
         // If standard output has been closed, ignore that and continue writing the remaining keys to the cluster.
         context.output.stream(&text)?;
@@ -62,6 +64,7 @@ pub(crate) async fn run(
 pub(crate) fn format_result(
     is_json: bool,
     detail: Detail,
+    versions: &VersionFormat,
     number: u64,
     name: &str,
     outcome: &Result<Option<Written>, String>,
@@ -74,7 +77,7 @@ pub(crate) fn format_result(
         }
         Ok(None) if is_json => format!("{}\n", json!({"key": name, "expired": true})),
         Err(error) if is_json => format!("{}\n", json!({"key": name, "line": number, "error": error})),
-        Ok(Some(written)) if detail == Detail::Full => format!("ok\t{escaped}\t{}\n", written.dot),
+        Ok(Some(written)) if detail == Detail::Full => format!("ok\t{escaped}\t{}\n", versions.dot(written.dot)),
         Ok(Some(_)) => format!("ok\t{escaped}\n"),
         Ok(None) => format!("expired\t{escaped}\n"),
         Err(error) => format!("failed\t{escaped}\t{error}\n"),

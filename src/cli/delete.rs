@@ -5,6 +5,7 @@ use dynamomini_client::{BatchSet, CausalContext, PutOptions, SetOptions};
 use dynamomini_model::types::Condition;
 
 use crate::connect::{Connect, KeyEncoding};
+use crate::versions::VersionFormat;
 use crate::write::Detail;
 use crate::{AlreadyReported, Context, Usage, batch, write};
 
@@ -56,17 +57,25 @@ impl Args {
                 let options =
                     PutOptions { context: causal_context, condition, w: config.w, sloppy, ..PutOptions::default() };
                 let written = client.delete(key.clone(), options).await?;
-                return write::print(context, detail, "deleted", name, &written, write::replicas(client, config));
+                return write::print(context, detail, "deleted", name, &written, client, config);
             }
 
             let options = SetOptions::default().w(config.w).sloppy(sloppy);
             let deleted = client.multi_set_with(keys.into_iter().map(BatchSet::remove), options).await;
             let mut text = String::new();
             let mut all_ok = true;
+            let versions = VersionFormat::of_cluster(&client.view());
             for ((name, outcome), number) in names.iter().zip(deleted).zip(1..) {
                 let outcome = outcome.map(Some).map_err(|error| error.to_string());
                 all_ok &= outcome.is_ok();
-                text.push_str(&batch::format_result(context.output.is_json(), detail, number, name, &outcome));
+                text.push_str(&batch::format_result(
+                    context.output.is_json(),
+                    detail,
+                    &versions,
+                    number,
+                    name,
+                    &outcome,
+                ));
             }
             context.output.stream(&text)?;
             if all_ok { Ok(()) } else { Err(AlreadyReported.into()) }

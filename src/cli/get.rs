@@ -13,6 +13,7 @@ use dynamomini_model::types::Namespace;
 use serde_json::json;
 
 use crate::connect::{Connect, KeyEncoding};
+use crate::versions::VersionFormat;
 use crate::{AlreadyReported, Context, explain, out_file, program, scan};
 
 /// The number of characters of each value that the sibling list shows.
@@ -92,11 +93,13 @@ impl Args {
                         false => client.get_with(bytes[0].clone(), options).await?,
                     };
                     let namespace = config.namespace.clone();
+                    let actors = found.siblings.iter().map(|sibling| sibling.dot.actor);
+                    let versions = VersionFormat::of_cluster(&client.view()).among(actors);
                     print_single(
                         context,
                         key,
                         &found,
-                        &SingleKeyOptions { out, sibling, only_context, flags, namespace },
+                        &SingleKeyOptions { out, sibling, only_context, flags, namespace, versions },
                     )
                 }
                 _ => get_many(context, client, &keys, &bytes, options).await,
@@ -113,6 +116,7 @@ struct SingleKeyOptions {
     /// The flags to include in suggested commands.
     flags: String,
     namespace: Namespace,
+    versions: VersionFormat,
 }
 
 fn print_single(context: &Context, key: &str, found: &Found, options: &SingleKeyOptions) -> anyhow::Result<()> {
@@ -150,7 +154,7 @@ fn print_single(context: &Context, key: &str, found: &Found, options: &SingleKey
             if std::io::stdout().is_terminal() && !has_newline { output.line("\n") } else { Ok(()) }
         }
         (None, None) => {
-            let list = sibling_list(key, found, &options.flags, context.verbose > 0);
+            let list = sibling_list(key, found, options, context.verbose > 0);
             // A script would mistake the list on standard output for the value, so report it as an error unless the
             // output is a terminal.
             if std::io::stdout().is_terminal() { output.line(&list) } else { Err(anyhow!(list.trim_end().to_owned())) }
@@ -166,7 +170,8 @@ fn readable(value: &Bytes) -> Bytes {
 }
 
 /// Lists the siblings of a key, followed by suggested commands that replace them with a single value.
-fn sibling_list(key: &str, found: &Found, flags: &str, verbose: bool) -> String {
+fn sibling_list(key: &str, found: &Found, options: &SingleKeyOptions, verbose: bool) -> String {
+    let SingleKeyOptions { flags, versions, .. } = options;
     let mut text = format!("{key} has {} siblings from concurrent writes:\n", found.siblings.len());
     for (index, sibling) in found.siblings.iter().enumerate() {
         let Sibling { value, dot, stamp, .. } = sibling;
@@ -174,7 +179,7 @@ fn sibling_list(key: &str, found: &Found, flags: &str, verbose: bool) -> String 
         let preview: String = escaped.chars().take(PREVIEW_CHARS).collect();
         let ellipsis = if preview.len() < escaped.len() { "…" } else { "" };
         let length = u64::try_from(value.len()).unwrap_or(u64::MAX);
-        let version = if verbose { format!(", dot {dot}, hlc {stamp}") } else { String::new() };
+        let version = if verbose { format!(", dot {}, hlc {stamp}", versions.dot(*dot)) } else { String::new() };
         text.push_str(&format!("  {}  {preview}{ellipsis}  ({}{version})\n", index + 1, quantity::bytes(length)));
     }
     let (program, key) = (program::name(), program::shell_quote(key));

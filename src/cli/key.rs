@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use crate::connect::{Connect, KeyEncoding};
 use crate::program::shell_quote;
 use crate::table::{row, table};
+use crate::versions::VersionFormat;
 use crate::{AlreadyReported, Context};
 
 /// Arguments of `key`.
@@ -33,7 +34,9 @@ enum Command {
     #[command(
         after_help = "Reads the key from each node's local storage, without merging or repairing. STATE is `value`, \
 `expired`, `tombstone` (deleted), `nothing` (the node does not have the key) or `unreadable`. If a node stores several \
-concurrent values (siblings), each value has its own row. HINTS lists the replicas that missed a write of this key and \
+concurrent values (siblings), each value has its own row. VERSION identifies the write: n1:3 names the node \
+that coordinated it and that node's counter, n1:r2.3 is the same after two restarts of n1, and consensus:BALLOT is a write that the \
+owners agreed on. If a node appears with several storage epochs, they follow its name, as in n1.EPOCH:3. HINTS lists the replicas that missed a write of this key and \
 are waiting for NODE to deliver it. If the replicas differ, they usually converge within about 30 seconds. With Redis \
 storage, the output ends with the commands that read each copy from its Redis server. The exit status is 1 if a node does not respond. Requires an administrator certificate.
 
@@ -125,6 +128,9 @@ fn text(key: &str, reports: &[NodeReport]) -> String {
     let mut rows = vec![row(["NODE", "ROLE", "STATE", "WRITTEN", "EXPIRES", "SIZE", "VERSION", "HINTS"])];
     let mut problems = String::new();
     let mut commands = String::new();
+    let stored = reports.iter().flat_map(|report| &report.result).flat_map(|state| stored_versions(&state.content));
+    let format =
+        VersionFormat::new(reports.iter().map(|report| &report.node)).among(stored.map(|version| version.dot.actor));
     for NodeReport { node, role, result } in reports {
         let name = node.as_str();
         let state = match result {
@@ -150,7 +156,9 @@ fn text(key: &str, reports: &[NodeReport]) -> String {
                 problems.push_str(&format!("{name}: {cause}\n"));
             }
             KeyContent::Record { versions, .. } if !versions.is_empty() => {
-                rows.extend(versions.iter().map(|version| version_row(name, role, version, state.wall_ms, &hints)));
+                rows.extend(
+                    versions.iter().map(|version| version_row(name, role, version, &format, state.wall_ms, &hints)),
+                );
             }
             KeyContent::Nothing | KeyContent::Record { .. } => {
                 rows.push(row([name, role, "nothing", "-", "-", "-", "-", &hints]));
@@ -171,7 +179,14 @@ fn redis_command(state: &KeyState) -> Option<String> {
     Some(format!("redis-cli {}", quoted.join(" ")))
 }
 
-fn version_row(name: &str, role: &str, version: &StoredVersion, wall_ms: u64, hints: &str) -> Vec<String> {
+fn version_row(
+    name: &str,
+    role: &str,
+    version: &StoredVersion,
+    format: &VersionFormat,
+    wall_ms: u64,
+    hints: &str,
+) -> Vec<String> {
     let format_gap = |later: u64, earlier: u64| span(Duration::from_millis(later.saturating_sub(earlier)));
     let expires = match version.expires_at {
         None => "never".to_owned(),
@@ -180,7 +195,7 @@ fn version_row(name: &str, role: &str, version: &StoredVersion, wall_ms: u64, hi
     };
     let written = format!("{} ago", format_gap(wall_ms, version.stamp.wall_ms()));
     let size = version.bytes.map_or_else(|| "-".to_owned(), bytes);
-    row([name, role, state(version, wall_ms), &written, &expires, &size, &version.dot.to_string(), hints])
+    row([name, role, state(version, wall_ms), &written, &expires, &size, &format.dot(version.dot), hints])
 }
 
 /// Summarizes whether the responding owners agree.
@@ -200,6 +215,10 @@ fn owners(reports: &[NodeReport]) -> impl Iterator<Item = &KeyState> {
     reports.iter().filter(|report| report.role.is_some()).filter_map(|report| report.result.as_ref().ok())
 }
 
+fn stored_versions(content: &KeyContent) -> &[StoredVersion] {
+    if let KeyContent::Record { versions, .. } = content { versions } else { &[] }
+}
+
 fn digest(content: &KeyContent) -> Option<u64> {
     if let KeyContent::Record { digest, .. } = content { Some(*digest) } else { None }
 }
@@ -214,7 +233,7 @@ fn object(key: &str, reports: &[NodeReport]) -> Value {
     let node = |NodeReport { node, role, result }: &NodeReport| match result {
         Err(error) => json!({"id": node.as_str(), "role": role, "error": error}),
         Ok(state @ KeyState { content: held, hints, wall_ms, .. }) => {
-            let versions = if let KeyContent::Record { versions, .. } = held { versions.as_slice() } else { &[] };
+            let versions = stored_versions(held);
             json!({
                 "id": node.as_str(),
                 "role": role,
@@ -231,13 +250,15 @@ fn object(key: &str, reports: &[NodeReport]) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use dynamomini_model::types::{Epoch, NodeId};
+    use dynamomini_model::hash::ClusterHash;
+    use dynamomini_model::types::Epoch;
     use dynamomini_model::version::{Actor, Dot, Stamp};
 
     use super::*;
 
     fn report(node: &str, digest: u64, bytes: Option<u64>, hints: &[&str]) -> NodeReport {
-        let dot = Dot { actor: Actor { node: NodeId(1), epoch: Epoch(2) }, counter: digest };
+        let actor = Actor { node: ClusterHash::node_id(&"n1".parse().unwrap()), epoch: Epoch(digest / 10) };
+        let dot = Dot { actor, counter: digest };
         let version = StoredVersion { dot, stamp: Stamp::at(40_000), expires_at: None, bytes };
         let held = KeyContent::Record { digest, versions: vec![version] };
         let hints = hints.iter().map(|name| name.parse().unwrap()).collect();
@@ -256,6 +277,18 @@ mod tests {
         let text = text("k", &reports);
         assert!(text.contains("the owners disagree") && text.contains("n3    owner  tombstone  1m 0s ago"), "{text}");
         assert_eq!(object("k", &reports)["nodes"][2]["hints_for"][0], "n1");
+    }
+
+    #[test]
+    fn shows_epochs_if_owners_store_different_ones() {
+        let mut reports = vec![report("n1", 7, Some(5), &[]), report("n2", 8, Some(5), &[])];
+        let same_epoch = text("k", &reports);
+        assert!(same_epoch.contains(" n1:7 ") && same_epoch.contains(" n1:8 "), "{same_epoch}");
+        reports.push(report("n3", 17, Some(5), &[]));
+        let two_epochs = text("k", &reports);
+        assert!(two_epochs.contains(" n1.0:7 ") && two_epochs.contains(" n1.1:17 "), "{two_epochs}");
+        let id = ClusterHash::node_id(&reports[0].node);
+        assert_eq!(object("k", &reports)["nodes"][0]["versions"][0]["dot"], format!("{id}.0:7"));
     }
 
     #[test]

@@ -50,6 +50,7 @@ mod suggest;
 mod table;
 mod tasks;
 mod top;
+mod versions;
 mod waiting;
 mod watch;
 mod write;

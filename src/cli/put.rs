@@ -92,7 +92,7 @@ impl Args {
             let condition = conditions.condition();
             let options = PutOptions { context: causal_context, ttl, condition, w: config.w, sloppy, timeout: None };
             let written = client.put(key, value, options).await?;
-            write::print(context, detail, "written", &name, &written, write::replicas(client, config))
+            write::print(context, detail, "written", &name, &written, client, config)
         })
     }
 }

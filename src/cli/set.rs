@@ -71,7 +71,7 @@ impl Args {
                     false => client.set_with(key, value, options).await?,
                 }
             };
-            write::print(context, detail, "written", &name, &written, write::replicas(client, config))
+            write::print(context, detail, "written", &name, &written, client, config)
         })
     }
 }

@@ -15,6 +15,7 @@ use dynamomini_config::ClientConfig;
 use serde_json::json;
 
 use crate::connect::KeyEncoding;
+use crate::versions::VersionFormat;
 use crate::{Context, Usage, limits};
 
 /// The key and value to write, or a batch file.
@@ -103,24 +104,25 @@ impl Detail {
     }
 }
 
-/// Prints the result of a write. `action` is the verb to print, such as "written", and `total` is the number of
-/// replicas of the key.
+/// Prints the result of a write. `action` is the verb to print, such as "written".
 pub(crate) fn print(
     context: &Context,
     detail: Detail,
     action: &str,
     key: &str,
     written: &Written,
-    total: usize,
+    client: &Client,
+    config: &ClientConfig,
 ) -> anyhow::Result<()> {
     let Written { context: token, dot, acks } = written;
     let value = json!({"key": key, "dot": dot.to_string(), "acks": acks, "context": token.to_string()});
     context.output.print(&value, |_| match detail {
         Detail::Full => {
+            let dot = VersionFormat::of_cluster(&client.view()).dot(*dot);
             let replicas = if *acks == 1 { "replica" } else { "replicas" };
             format!("{action} on {acks} {replicas}, dot {dot}\ncontext {token}\n")
         }
-        Detail::Brief => brief(action, usize::from(*acks), total),
+        Detail::Brief => brief(action, usize::from(*acks), replicas(client, config)),
     })
 }
 
@@ -131,7 +133,7 @@ fn brief(action: &str, acks: usize, total: usize) -> String {
 }
 
 /// Returns the number of replicas of each key in the configured namespace.
-pub(crate) fn replicas(client: &Client, config: &ClientConfig) -> usize {
+fn replicas(client: &Client, config: &ClientConfig) -> usize {
     let view = client.view();
     let configured = view.policy(&config.namespace).map_or(0, |policy| usize::from(policy.n));
     configured.min(view.members().len())

@@ -43,12 +43,17 @@ async fn set_replaces_and_get_fails_on_siblings() {
 
     // `put` creates a sibling, and prints the causal context so that a shell script can pass it to a later write.
     let put = cli(&cluster, &["put", "k", "three"], "");
-    assert!(put.contains(", dot ") && put.contains("\ncontext "), "{put}");
+    assert!(put.contains(", dot n1:1\n") && put.contains("\ncontext "), "{put}");
     let got = try_cli(&cluster, &["get", "k"], "");
     assert_eq!((got.stdout.len(), got.status.code()), (0, Some(1)));
     for part in ["k has 2 siblings", "1  ", "--sibling NUMBER", "set k VALUE"] {
         assert!(stderr(&got).contains(part), "{part}: {}", stderr(&got));
     }
+    // Text names the coordinator of a version, and JSON has its ID and epoch.
+    let listed = stderr(&try_cli(&cluster, &["get", "k", "-v"], ""));
+    assert!(listed.contains("dot n1:1,") && listed.contains("dot consensus:"), "{listed}");
+    assert!(cli(&cluster, &["key", "inspect", "k"], "").contains(" n1:1 "));
+    assert!(!cli(&cluster, &["get", "k", "--json"], "").contains("n1:1"));
     assert_eq!(cli(&cluster, &["get", "k", "--sibling", "2"], "").len(), "three".len());
 
     cli(&cluster, &["set", "k", "-"], "four");
