@@ -85,6 +85,7 @@ pub struct Cli {
 }
 
 const HELP: &str = "Examples:
+  dynamomini demo
   dynamomini dev
   dynamomini set greeting hello
   dynamomini get greeting
@@ -108,6 +109,8 @@ enum Command {
     Node(node::Args),
     /// Run a local development cluster until Ctrl-C.
     Dev(dev::Args),
+    /// Watch five local nodes survive a network partition, conflicting writes and a lost disk.
+    Demo(dev::demo::Args),
     /// Write the certificates and configuration of a cluster on several hosts, or add a host.
     Init(init::Args),
 
@@ -223,6 +226,7 @@ impl Cli {
         let result = match self.command {
             Command::Node(args) => args.run(&context),
             Command::Dev(args) => args.run(&context),
+            Command::Demo(args) => args.run(&context),
             Command::Init(args) => args.run(&context),
 
             Command::Set(args) => args.run(&context),

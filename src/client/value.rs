@@ -22,6 +22,12 @@ impl CausalContext {
     pub fn at_position(position: u64) -> Self {
         Self(KeyContext { position, ..KeyContext::default() })
     }
+
+    /// Returns the version vector, for the command line to display.
+    #[doc(hidden)]
+    pub fn version_vector(&self) -> &dynamomini_model::version::Context {
+        &self.0.context
+    }
 }
 
 impl CausalContext {

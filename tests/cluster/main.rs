@@ -36,6 +36,8 @@ mod client;
 mod client_examples;
 mod client_runtime;
 mod corruption;
+#[cfg(target_os = "linux")]
+mod demo;
 mod dev;
 mod doctor;
 mod everyday;

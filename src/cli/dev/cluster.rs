@@ -41,7 +41,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// Creates or reopens the cluster, starts it, and runs it until a signal arrives.
 pub(super) async fn run(context: &Context, dir: PathBuf, options: ClusterOptions) -> anyhow::Result<()> {
     let mut signals = Signals::listen()?;
-    let events = EventPrinter(context.output);
+    let events = EventPrinter::Stdout(context.output);
     let cluster_dir = ClusterDir::open(&dir)?;
     let mut spec = cluster_dir.resolve_spec(&options)?;
     let program = if spec.storage == Storage::Redis { Some(redis::find().await?) } else { None };
@@ -56,7 +56,7 @@ pub(super) async fn run(context: &Context, dir: PathBuf, options: ClusterOptions
     cluster_dir.save_spec(&spec)?;
     files::create_certificates(context, &paths, &spec)?;
     files::write_configs(&paths, &spec, &ports)?;
-    let ClusterSettings { shutdown_timeout, redis_tls } = check(context, &paths, &spec)?;
+    let cluster_settings = check(context, &paths, &spec)?;
     directory::remove(&paths.cluster_json())?;
     events.emit(&Event::Starting {
         nodes: spec.total(),
@@ -67,8 +67,7 @@ pub(super) async fn run(context: &Context, dir: PathBuf, options: ClusterOptions
         again: cluster_dir.is_restart(),
     });
     add_request::clear(&paths)?;
-    let redis_cli = files::redis_cli(&paths, &ports, redis_tls);
-    let mut cluster = Cluster::new(paths, events, shutdown_timeout, redis_cli);
+    let mut cluster = Cluster::new(paths, events, &cluster_settings, &ports);
     let outcome = match cluster.start(&spec, &ports, program, &mut signals).await {
         Ok(Some(file)) => {
             let adder = NodeAdder { context, cluster_dir: &cluster_dir, spec, ports };
@@ -134,7 +133,7 @@ async fn process_using_data(paths: &ClusterPaths, name: &NodeName) -> Option<Str
 }
 
 /// The settings that the supervisor needs from the nodes' configurations.
-struct ClusterSettings {
+pub(super) struct ClusterSettings {
     /// How long the nodes may take to shut down.
     shutdown_timeout: Duration,
     /// Whether the Redis listener uses TLS.
@@ -142,7 +141,7 @@ struct ClusterSettings {
 }
 
 /// Validates each node's configuration with the same environment variables that the node will see.
-fn check(context: &Context, paths: &ClusterPaths, spec: &Spec) -> anyhow::Result<ClusterSettings> {
+pub(super) fn check(context: &Context, paths: &ClusterPaths, spec: &Spec) -> anyhow::Result<ClusterSettings> {
     let mut env = Inputs::from_process().env;
     settings::managed_variables().for_each(|variable| drop(env.remove(&variable)));
     let mut cluster_settings = ClusterSettings { shutdown_timeout: Duration::ZERO, redis_tls: false };
@@ -158,7 +157,7 @@ fn check(context: &Context, paths: &ClusterPaths, spec: &Spec) -> anyhow::Result
 }
 
 /// The running processes of a cluster.
-struct Cluster {
+pub(super) struct Cluster {
     paths: ClusterPaths,
     events: EventPrinter,
     running: FuturesUnordered<BoxFuture<'static, Exited>>,
@@ -173,7 +172,8 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn new(paths: ClusterPaths, events: EventPrinter, shutdown_timeout: Duration, redis_cli: String) -> Self {
+    pub(super) fn new(paths: ClusterPaths, events: EventPrinter, settings: &ClusterSettings, ports: &Ports) -> Self {
+        let redis_cli = files::redis_cli(&paths, ports, settings.redis_tls);
         let stop = |shutdown_timeout| StopControl {
             requested: CancellationToken::new(),
             kill: CancellationToken::new(),
@@ -185,7 +185,7 @@ impl Cluster {
             running: FuturesUnordered::new(),
             names: Vec::new(),
             unguarded: Vec::new(),
-            stop_nodes: stop(shutdown_timeout),
+            stop_nodes: stop(settings.shutdown_timeout),
             // Each redis-server runs under a guard process, which kills the server after a timeout. Wait longer than
             // that timeout, because killing the guard would orphan the server.
             stop_redis: stop(guard::STOP_TIMEOUT + NODE_GRACE),
@@ -196,7 +196,7 @@ impl Cluster {
 
     /// Starts the redis-servers, then the nodes, and waits until all are ready. Returns `None` if a signal arrives
     /// first.
-    async fn start(
+    pub(super) async fn start(
         &mut self,
         spec: &Spec,
         ports: &Ports,
@@ -399,6 +399,44 @@ impl Cluster {
         self.names.retain(|(kind, name)| (*kind, name) != (exited.kind, &exited.name));
     }
 
+    /// Awaits `work`, and fails if a process exits meanwhile.
+    pub(super) async fn supervise<T>(&mut self, work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+        tokio::select! {
+            biased;
+            Some(exited) = self.running.next() => {
+                self.forget(&exited);
+                Err(unexpected_exit(&exited))
+            }
+            result = work => result,
+        }
+    }
+
+    /// Kills a node, deletes all its data, and starts it again. The node must not have exited or been wiped before.
+    pub(super) async fn wipe(&mut self, node: &NodeEntry) -> anyhow::Result<()> {
+        let name = &node.id;
+        let pid = node.pid.with_context(|| format!("{name} is not running"))?;
+        process::kill(pid).with_context(|| format!("failed to kill {name}"))?;
+        let exited = self.running.next().await.context("no process is running")?;
+        self.forget(&exited);
+        if exited.pid != pid {
+            return Err(unexpected_exit(&exited));
+        }
+
+        let data = self.paths.node_data(name);
+        std::fs::remove_dir_all(&data).with_context(|| format!("failed to delete {}", data.display()))?;
+        if node.redis_pid.is_some() {
+            redis::flush(&self.paths.redis_socket(name)).await?;
+        }
+        self.add(Process::node(&self.paths, name)?);
+        Ok(())
+    }
+
+    /// Like [`Self::stop`], but does not wait for a graceful shutdown of the nodes.
+    pub(super) async fn kill(&mut self, signals: &mut Signals) {
+        self.stop_nodes.kill.cancel();
+        self.stop(signals).await;
+    }
+
     /// Stops the nodes, and then their redis-servers.
     async fn stop(&mut self, signals: &mut Signals) {
         self.stop_nodes.requested.cancel();
@@ -434,6 +472,11 @@ impl Cluster {
             }
         }
     }
+}
+
+fn unexpected_exit(exited: &Exited) -> anyhow::Error {
+    let Exited { name, kind, exit_status, log, .. } = exited;
+    anyhow!("the {} of {name} exited unexpectedly: {exit_status}\n{}", process_name(*kind), process::tail_text(log))
 }
 
 fn process_name(kind: ProcessKind) -> &'static str {

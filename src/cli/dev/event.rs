@@ -46,15 +46,20 @@ pub(super) enum Event {
     Done { dir: PathBuf },
 }
 
-/// Prints events to standard output.
+/// The destination of events.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct EventPrinter(pub(super) Output);
+pub(super) enum EventPrinter {
+    Stdout(Output),
+    /// Discards the events, for `demo`, which has its own output.
+    Silent,
+}
 
 impl EventPrinter {
     /// Prints an event. If standard output is closed or is not being read, the event is dropped and the cluster keeps
     /// running.
     pub(super) fn emit(&self, event: &Event) {
-        if let Err(error) = self.0.print_or_drop(event) {
+        let Self::Stdout(output) = self else { return };
+        if let Err(error) = output.print_or_drop(event) {
             tracing::warn!(%error, "failed to write to standard output");
         }
     }

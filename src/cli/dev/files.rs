@@ -138,7 +138,7 @@ fn node_table(paths: &ClusterPaths, spec: &Spec, ports: &Ports, index: u16, valu
     // be down, so the node gets as many seeds as possible.
     let max_seeds = if spec.added(index).is_some() { limits::SEEDS_MAX } else { SEEDS };
     let seeds = (0..spec.total()).filter(|seed| *seed != index).take(max_seeds);
-    let seeds: Vec<toml::Value> = seeds.map(|seed| loopback_address(ports.node(seed).quic).into()).collect();
+    let seeds: Vec<toml::Value> = seeds.map(|seed| loopback_address(ports.advertised(seed).quic).into()).collect();
     if !seeds.is_empty() {
         set(&mut table, "cluster.seeds", toml::Value::Array(seeds));
     }
@@ -149,6 +149,11 @@ fn node_table(paths: &ClusterPaths, spec: &Spec, ports: &Ports, index: u16, valu
     set(&mut table, "listen.gossip", loopback_address(gossip).into());
     set(&mut table, "listen.admin", loopback_address(admin).into());
     set(&mut table, "listen.redis", loopback_address(redis).into());
+    let advertised = ports.advertised(index);
+    if advertised != ports.node(index) {
+        set(&mut table, "advertise.quic", loopback_address(advertised.quic).into());
+        set(&mut table, "advertise.gossip", loopback_address(advertised.gossip).into());
+    }
     set(&mut table, "storage.engine", spec.storage.name().into());
     if spec.storage == Storage::Redis {
         set(&mut table, "storage.redis.url", RedisEndpoint::Unix(paths.redis_socket(&name)).to_string().into());
@@ -182,7 +187,7 @@ fn zone(spec: &Spec, index: u16) -> String {
 
 fn members(spec: &Spec, ports: &Ports) -> toml::Value {
     let member = |index| {
-        let NodePorts { quic, gossip, .. } = ports.node(index);
+        let NodePorts { quic, gossip, .. } = ports.advertised(index);
         let mut member = Table::new();
         member.insert("name".to_owned(), node_name(index).as_str().into());
         member.insert("quic".to_owned(), loopback_address(quic).into());

@@ -7,6 +7,7 @@
 mod add;
 mod add_request;
 mod cluster;
+pub(crate) mod demo;
 mod directory;
 mod event;
 mod files;

@@ -56,12 +56,24 @@ pub(super) struct Ports {
     pub(super) base: u16,
     /// The locks, by block number.
     claims: BTreeMap<u16, Lock>,
+    /// The public ports of the nodes that are behind a relay, by node index.
+    relayed: BTreeMap<u16, NodePorts>,
 }
 
 impl Ports {
     /// Returns the ports of the node with this zero-based index.
     pub(super) fn node(&self, index: u16) -> NodePorts {
         ports(self.base, index)
+    }
+
+    /// Returns the ports at which other nodes reach the node with this index.
+    pub(super) fn advertised(&self, index: u16) -> NodePorts {
+        self.relayed.get(&index).copied().unwrap_or_else(|| self.node(index))
+    }
+
+    /// Makes a node advertise the ports of a relay instead of its own.
+    pub(super) fn advertise(&mut self, index: u16, relay: NodePorts) {
+        self.relayed.insert(index, relay);
     }
 
     /// Claims the ports of an additional node.
@@ -105,7 +117,7 @@ pub(super) fn claim(base: u16, nodes: u16) -> Result<Ports, ClaimError> {
     let blocks = base / BLOCK..=last(base, nodes) / BLOCK;
     let claims = blocks.map(|block| Ok((block, claim_block(block)?))).collect::<Result<_, ClaimError>>()?;
     (0..nodes).try_for_each(|index| check_free(base, index))?;
-    Ok(Ports { base, claims })
+    Ok(Ports { base, claims, relayed: BTreeMap::new() })
 }
 
 fn claim_block(block: u16) -> Result<Lock, ClaimError> {

@@ -184,6 +184,12 @@ pub(super) fn terminate(child: &Child) -> io::Result<()> {
     pid.map_or(Ok(()), |pid| rustix::process::kill_process(pid, Signal::TERM).map_err(io::Error::from))
 }
 
+/// Sends SIGKILL to a child. The child must not have been waited for, because the system may then reuse its ID.
+pub(super) fn kill(pid: u32) -> anyhow::Result<()> {
+    let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).context("the process ID is invalid")?;
+    Ok(rustix::process::kill_process(pid, Signal::KILL)?)
+}
+
 /// Describes an exit status or signal.
 pub(super) fn describe_exit(status: ExitStatus) -> String {
     let name = |signal| match signal {

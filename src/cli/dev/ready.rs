@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use dynamomini_client::Client;
+use dynamomini_client::{Client, ClientBuilder};
 use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::NodeName;
 use dynamomini_transport::link::LinkSettings;
@@ -28,6 +28,15 @@ pub(super) async fn client<'a>(
     nodes: impl Iterator<Item = &'a str>,
     timeout: Duration,
 ) -> anyhow::Result<Client> {
+    builder(files, nodes, timeout)?.connect().await.context("no node of the cluster responded")
+}
+
+/// Like [`client`], but returns the builder, so that the caller can add settings.
+pub(super) fn builder<'a>(
+    files: &TlsFiles,
+    nodes: impl Iterator<Item = &'a str>,
+    timeout: Duration,
+) -> anyhow::Result<ClientBuilder> {
     // The nodes are local, so retry quickly instead of waiting long for each attempt.
     let links = LinkSettings {
         connect_timeout: Duration::from_millis(500),
@@ -36,7 +45,7 @@ pub(super) async fn client<'a>(
         ..LinkSettings::default()
     };
     let builder = Client::builder(TlsMaterial::load(files)?).links(links).timeout(timeout);
-    nodes.fold(builder, |builder, quic| builder.node(quic)).connect().await.context("no node of the cluster responded")
+    Ok(nodes.fold(builder, |builder, quic| builder.node(quic)))
 }
 
 /// Waits until all nodes are ready.

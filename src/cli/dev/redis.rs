@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{anyhow, bail};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use dynamomini_model::types::NodeName;
 use dynamomini_storage::MemoryProbe;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -29,6 +29,8 @@ const SOCKET_PATH_MAX: usize = 100;
 const ASSUMED_MEMORY: u64 = 8 << 30;
 /// The timeout for one command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for `FLUSHALL`, which waits for the disk.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the first supported executable that is installed.
@@ -112,8 +114,20 @@ pub(super) async fn shut_down(socket: &Path) {
     }
 }
 
+/// Deletes all data of a server.
+pub(super) async fn flush(socket: &Path) -> anyhow::Result<()> {
+    let reply =
+        send_within(socket, "FLUSHALL", FLUSH_TIMEOUT).await.context("failed to send FLUSHALL to redis-server")?;
+    ensure!(reply.starts_with("+OK"), "redis-server rejected FLUSHALL: {}", reply.trim_end());
+    Ok(())
+}
+
 /// Sends an inline command and returns the reply.
 async fn send(socket: &Path, line: &str) -> io::Result<String> {
+    send_within(socket, line, COMMAND_TIMEOUT).await
+}
+
+async fn send_within(socket: &Path, line: &str, limit: Duration) -> io::Result<String> {
     let exchange = async {
         let mut stream = UnixStream::connect(socket).await?;
         stream.write_all(format!("{line}\r\nQUIT\r\n").as_bytes()).await?;
@@ -121,5 +135,5 @@ async fn send(socket: &Path, line: &str) -> io::Result<String> {
         stream.take(limits::DEV_REDIS_REPLY_MAX).read_to_string(&mut reply).await?;
         Ok(reply)
     };
-    timeout(COMMAND_TIMEOUT, exchange).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    timeout(limit, exchange).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
