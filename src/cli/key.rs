@@ -34,11 +34,13 @@ enum Command {
     #[command(
         after_help = "Reads the key from each node's local storage, without merging or repairing. STATE is `value`, \
 `expired`, `tombstone` (deleted), `nothing` (the node does not have the key) or `unreadable`. If a node stores several \
-concurrent values (siblings), each value has its own row. VERSION identifies the write: n1:3 names the node \
-that coordinated it and that node's counter, n1:r2.3 is the same after two restarts of n1, and consensus:BALLOT is a write that the \
-owners agreed on. If a node appears with several storage epochs, they follow its name, as in n1.EPOCH:3. HINTS lists the replicas that missed a write of this key and \
-are waiting for NODE to deliver it. If the replicas differ, they usually converge within about 30 seconds. With Redis \
-storage, the output ends with the commands that read each copy from its Redis server. The exit status is 1 if a node does not respond. Requires an administrator certificate.
+concurrent values (siblings), each value has its own row. VERSION identifies the write: n1:3 names the node that \
+coordinated it and that node's counter, n1:r2.3 is the same after two restarts of n1, and consensus:BALLOT is a write \
+that the owners agreed on. If a node appears with several storage epochs, they follow its name, as in n1.EPOCH:3. \
+HINTS lists the replicas that missed a write of this key and are waiting for NODE to deliver it. If the replicas \
+differ, they usually converge within about 30 seconds. With Redis storage, the output ends with the commands that read \
+each copy from its Redis server. The exit status is 1 if a node does not respond. Requires an administrator \
+certificate.
 
 Examples:
   dynamomini key inspect cart:7

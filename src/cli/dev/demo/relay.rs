@@ -1,8 +1,8 @@
 //! The network between the nodes of the demonstration: a UDP relay that can drop the datagrams between two groups.
 //!
-//! The relay works like a one-to-one NAT. Each socket of a node or client has a public socket in the relay, and the nodes
-//! advertise only the public addresses. A datagram that arrives at a public socket goes to that socket's owner, from the
-//! public socket of the sender. Replies therefore pass through the relay too.
+//! The relay works like a one-to-one NAT. Each socket of a node or client has a public socket in the relay, and the
+//! nodes advertise only the public addresses. A datagram that arrives at a public socket goes to that socket's owner,
+//! from the public socket of the sender. Replies therefore pass through the relay too.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;

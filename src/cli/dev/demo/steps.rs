@@ -436,8 +436,8 @@ impl<'a> Demo<'a> {
         Ok(try_join_all(self.nodes.iter().map(|node| self.client.status(node))).await?)
     }
 
-    /// Like [`Self::statuses`], but fails unless all nodes are ready, no hints are pending, and the key counts add up to
-    /// one copy per owner. A node's count can lag behind its writes.
+    /// Like [`Self::statuses`], but fails unless all nodes are ready, no hints are pending, and the key counts add up
+    /// to one copy per owner. A node's count can lag behind its writes.
     async fn settled_statuses(&self) -> anyhow::Result<Vec<NodeStatus>> {
         let statuses = self.statuses().await?;
         for NodeStatus { node, hints, not_ready, .. } in &statuses {
@@ -500,4 +500,16 @@ fn list(items: &[impl ToString]) -> String {
 
 fn join(items: &[impl ToString], separator: &str) -> String {
     items.iter().map(ToString::to_string).collect::<Vec<_>>().join(separator)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn missing_effect_fails_with_the_last_observation() {
+        let check = async || -> anyhow::Result<()> { bail!("n2 still has 1 hint") };
+        let error = wait_until("all hints are delivered", check).await.unwrap_err().to_string();
+        assert_eq!(error, "timed out after 90 s waiting until all hints are delivered: n2 still has 1 hint");
+    }
 }
