@@ -63,6 +63,7 @@ pub use eviction::Eviction;
 pub use sessions::AtomicNamespaces;
 pub use staging::serve as serve_staged;
 use tokio::sync::mpsc;
+pub use upgrade::submitter;
 
 /// Creates a node's handle to the atomic namespaces, and starts its background jobs.
 pub fn start(coordinator: &Arc<Coordinator>) -> Arc<AtomicNamespaces> {

@@ -1,11 +1,14 @@
 //! A sequencer's access to the register and the records of its namespace.
+//!
+//! The sequencer is the [leader](Submitter::Leader) of the register. It has already checked the quota, waited for
+//! evictions and reserved memory for the changes that it writes there.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini_common::knobs::Knob;
-use dynamomini_coordinator::consensus::Fitness;
+use dynamomini_coordinator::consensus::{Fitness, Submitter};
 use dynamomini_coordinator::quorum::{Tally, Verdict};
 use dynamomini_coordinator::read_level::{ReadLevel, ReadMode};
 use dynamomini_coordinator::scope::{OwnedScope, StageTimings};
@@ -174,19 +177,16 @@ impl Storage {
         owners.iter().filter(is_near).count() <= owners.len() / 2
     }
 
-    async fn read(&self, key: &StorageKey, level: ReadLevel) -> Result<Siblings, ServeError> {
-        let ring = ring(&self.view, &self.place.namespace)?;
-        let policy = policy(&self.view, &self.place.namespace)?;
-        get::read(&self.coordinator, ring, policy, key, level, self.scope.borrow()).await.map_err(unapplied)
-    }
-
     /// Reads the register linearizably. Returns its value, and the context for a conditional write.
     pub(super) async fn read_register(&self) -> Result<(Option<Bytes>, KeyContext), ServeError> {
         let Self { coordinator, place, view, .. } = self;
         let location = &place.register;
         let needed = self.majority()?[0];
         let level = ReadLevel::strongest(coordinator, view, &place.namespace, location.position, needed, true)?;
-        let state = self.read(&location.storage_key, level).await?;
+        let ring = ring(view, &place.namespace)?;
+        let policy = policy(view, &place.namespace)?;
+        let state = get::read_as_leader(coordinator, ring, policy, &location.storage_key, level, self.scope.borrow());
+        let state = state.await.map_err(unapplied)?;
         let mut read = get::to_get_result(ConflictPolicy::LastWriteWins, location, &state, 0);
         Ok((read.siblings.pop().map(|sibling| sibling.value.0), read.context))
     }
@@ -212,9 +212,7 @@ impl Storage {
             forwarded: None,
             known_values: None,
         };
-        // An operation with a sender is never forwarded, so the sequencer proposes it whichever owner is preferred.
-        let sender = Some(self.coordinator.id);
-        let start = |scope, respond| consensus::run(&self.coordinator, submission, sender, scope, respond);
+        let start = |scope, respond| consensus::run(&self.coordinator, submission, Submitter::Leader, scope, respond);
         let Applied::Written { ballot, is_current, .. } = self.scope.borrow().wait_for(start).await? else {
             return Err(ServeError::Internal("a write returned an unexpected result type".to_owned()));
         };
@@ -273,8 +271,12 @@ impl Storage {
 
     /// Returns the merged records that a majority has for a key.
     pub(super) async fn read_majority(&self, key: &[u8]) -> Result<Siblings, ServeError> {
-        let storage_key = self.coordinator.locator.locate(&self.place.keyspace, key).storage_key;
-        self.read(&storage_key, ReadLevel { needed: self.majority()?[0], mode: ReadMode::Plain }).await
+        let Self { coordinator, place, view, .. } = self;
+        let storage_key = coordinator.locator.locate(&place.keyspace, key).storage_key;
+        let ring = ring(view, &place.namespace)?;
+        let policy = policy(view, &place.namespace)?;
+        let level = ReadLevel { needed: self.majority()?[0], mode: ReadMode::Plain };
+        get::read(coordinator, ring, policy, &storage_key, level, self.scope.borrow()).await.map_err(unapplied)
     }
 
     /// Like [`Self::read_record`], but a large value is cut short, unless its record is from before the namespace became

@@ -3,9 +3,11 @@
 //! Each sender then uses the first of the fittest owners, as that release does, and an owner runs every bundle that it
 //! receives. Senders that disagree start competing sequencers, which only costs time.
 
-use dynamomini_coordinator::consensus::fitness;
+use dynamomini_coordinator::consensus::{Submitter, fitness};
 use dynamomini_coordinator::{Coordinator, failover};
+use dynamomini_model::internal_key::InternalKey;
 use dynamomini_model::types::NodeId;
+use dynamomini_wire::consensus::Submission;
 use dynamomini_wire::election::{Delay, Probed};
 
 pub(super) fn has_old_owner(coordinator: &Coordinator, owners: &[NodeId]) -> bool {
@@ -14,6 +16,16 @@ pub(super) fn has_old_owner(coordinator: &Coordinator, owners: &[NodeId]) -> boo
 
 pub(super) fn sequencer(coordinator: &Coordinator, owners: &[NodeId]) -> Option<NodeId> {
     owners.iter().copied().min_by_key(|owner| fitness(coordinator, *owner))
+}
+
+/// Returns the submitter of an operation that `sender` has forwarded, or that a client has sent. A sequencer of release
+/// 0.4.0 forwards its operations on the register to the preferred owner, which then runs them on its behalf.
+pub fn submitter(submission: &Submission, sender: Option<NodeId>) -> Submitter {
+    match sender {
+        None => Submitter::Local,
+        Some(_) if InternalKey::of(&submission.key) == Some(InternalKey::Register) => Submitter::Leader,
+        Some(node) => Submitter::Peer(node),
+    }
 }
 
 /// Probes a node with a request that release 0.4.0 knows. A silent node then ranks behind the others.

@@ -134,5 +134,7 @@ async fn submit(
     scope: RequestScope<'_>,
 ) -> Result<Applied, ServeError> {
     let submission = consensus::read::submission(coordinator, key, operation, needed)?;
-    scope.wait_for(|scope, respond| consensus::run(coordinator, submission, None, scope, respond)).await
+    scope
+        .wait_for(|scope, respond| consensus::run(coordinator, submission, consensus::Submitter::Local, scope, respond))
+        .await
 }

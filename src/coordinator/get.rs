@@ -235,6 +235,24 @@ pub async fn read(
     Ok(found.await?.state)
 }
 
+/// Like [`read`], for the key's [leader](crate::consensus::Submitter::Leader).
+pub async fn read_as_leader(
+    coordinator: &Coordinator,
+    ring: &Ring,
+    policy: &NamespacePolicy,
+    key: &StorageKey,
+    level: ReadLevel,
+    scope: RequestScope<'_>,
+) -> Result<Siblings, ServeError> {
+    debug_assert!(!level.needed.is_per_site(), "a leader reads a majority of all owners");
+    let replicas = Replicas { ring, policy, partition: coordinator.locator.partition_in(ring, key) };
+    let found = scope.wait_for(|scope, respond| {
+        let read = Read::new(coordinator, replicas, key.clone(), level, false, scope, respond);
+        coordinator.start(key.bucket, read.by_leader());
+    });
+    Ok(found.await?.state)
+}
+
 /// Like [`read`], but large values may be cut short.
 pub async fn read_header(
     coordinator: &Coordinator,

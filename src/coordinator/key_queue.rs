@@ -36,6 +36,8 @@ pub(crate) struct Pending {
     pub(crate) span: Span,
     /// Whether the operation must run on this node, because it has been forwarded already.
     pub(crate) is_pinned: bool,
+    /// Whether the operation is from the key's leader.
+    pub(crate) is_from_leader: bool,
     pub(crate) respond: OnApplied,
 }
 
@@ -43,7 +45,12 @@ impl Pending {
     pub(crate) fn new(submission: Submission, scope: RequestScope<'_>, respond: OnApplied) -> Self {
         let sent = scope.sent.unwrap_or(scope.arrived);
         let RequestScope { deadline, trace, .. } = scope;
-        Self { submission, sent, deadline, trace, span: Span::current(), is_pinned: false, respond }
+        let span = Span::current();
+        Self { submission, sent, deadline, trace, span, is_pinned: false, is_from_leader: false, respond }
+    }
+
+    pub(crate) fn may_be_forwarded(&self) -> bool {
+        !self.is_pinned && !self.is_from_leader
     }
 
     pub(crate) fn operation(&self) -> &Operation {

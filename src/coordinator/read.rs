@@ -19,7 +19,6 @@ use std::time::Duration;
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_gossip::members::peers::{CallOptions, PeerError};
-use dynamomini_model::internal_key::InternalKey;
 use dynamomini_model::record;
 use dynamomini_model::record::PartialState;
 use dynamomini_model::types::NodeId;
@@ -54,6 +53,8 @@ pub(crate) struct Read {
     level: ReadLevel,
     /// Whether the reader has no use for the values.
     header_only: bool,
+    /// Whether the reader is the key's [leader](consensus::Submitter::Leader).
+    is_from_leader: bool,
     /// The owners that can contribute to the quorum.
     owners: SmallVec<[NodeId; 3]>,
     /// The longest round-trip time among the replicas that are queried first.
@@ -176,6 +177,7 @@ impl Read {
             key,
             level,
             header_only,
+            is_from_leader: false,
             owners: level.needed.eligible(replicas.owners()).into(),
             rtt,
             respond: Some(Box::new(respond)),
@@ -190,6 +192,11 @@ impl Read {
             has_large_local_record: false,
             memory: None,
         }
+    }
+
+    /// Marks the reader as the key's [leader](consensus::Submitter::Leader).
+    pub(crate) fn by_leader(self) -> Self {
+        Self { is_from_leader: true, ..self }
     }
 
     /// Queries as many candidates as the quorum needs.
@@ -497,9 +504,8 @@ impl Read {
         match submission.and_then(|submission| Ok((consensus::locate(step.shared, &submission, scope)?, submission))) {
             Ok((key, submission)) => {
                 let respond = Box::new(move |result| sender.send(Response::Applied(result)));
-                // A register is read by its sequencer, and the preferred owner may be the one that it has replaced.
-                let is_pinned = record::internal_kind(&self.key.key) == Some(InternalKey::Register);
-                consensus::submit(key, Pending { is_pinned, ..Pending::new(submission, scope, respond) }, step);
+                let pending = Pending::new(submission, scope, respond);
+                consensus::submit(key, Pending { is_from_leader: self.is_from_leader, ..pending }, step);
                 Status::Running
             }
             Err(error) => self.finish(Err(error)),

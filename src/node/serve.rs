@@ -268,7 +268,10 @@ impl Serve {
                 let respond = timed(Stage::PutQuorum, reply_with(Reply::Applied, respond));
                 match atomic(&submission.namespace).filter(|_| sender.is_none()) {
                     Some(atomic) => atomic.command(submission, scope, respond),
-                    None => consensus::run(coordinator, submission, sender, scope, respond),
+                    None => {
+                        let submitter = dynamomini_atomic::submitter(&submission, sender);
+                        consensus::run(coordinator, submission, submitter, scope, respond);
+                    }
                 }
             }
             _ => {

@@ -6,6 +6,7 @@ use dynamomini_common::coverage::Branch;
 use dynamomini_common::{coverage, limits};
 use dynamomini_model::types::Condition;
 use dynamomini_model::version::{Ballot, RequestId};
+use dynamomini_placement::view::ClusterView;
 use dynamomini_replica::voting::LocalRecord;
 use dynamomini_wire::blob;
 use dynamomini_wire::blob::Blob;
@@ -78,6 +79,19 @@ impl RoundBatch {
     /// Checks whether an earlier attempt of a forwarded operation may be running on another node.
     pub(super) fn has_repeated(&self) -> bool {
         self.operations.iter().any(|pending| pending.submission.is_repeated())
+    }
+
+    /// Checks whether the operations are from the key's [leader](super::Submitter::Leader).
+    pub(super) fn is_from_leader(&self) -> bool {
+        self.operations.iter().all(|pending| pending.is_from_leader)
+    }
+
+    /// Checks that the namespace still accepts the operations. An atomic namespace accepts only those of a leader.
+    pub(super) fn check_namespace(&self, view: &ClusterView) -> Result<(), ServeError> {
+        if !self.is_from_leader() && view.is_atomic(&self.key.namespace) {
+            return Err(ServeError::Unavailable(format!("namespace {} has become atomic", self.key.namespace)));
+        }
+        Ok(())
     }
 
     /// Checks whether the batch starts by replacing the value, so that it does not depend on the old one.
@@ -193,10 +207,10 @@ impl RoundBatch {
         (!info.attempts.is_empty()).then(|| Box::new(info))
     }
 
-    /// Forwards the operations that have not been forwarded before.
+    /// Forwards the operations that need not run on this node.
     pub(super) fn forward(&mut self, step: &mut Step<'_>) {
         debug_assert_eq!(self.in_doubt, 0, "an operation stays with the proposer that may have applied it");
-        for pending in self.operations.extract_if(.., |pending| !pending.is_pinned) {
+        for pending in self.operations.extract_if(.., |pending| pending.may_be_forwarded()) {
             forward::start(self.key.clone(), pending, step);
         }
     }

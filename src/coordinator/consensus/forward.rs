@@ -216,7 +216,16 @@ impl Forwarder {
             sender.send(Response::Forwarded { sequence, reply });
         });
         let span = first.span.clone();
-        let pending = Pending { submission, sent: step.now, deadline, trace, span, is_pinned: true, respond };
+        let pending = Pending {
+            submission,
+            sent: step.now,
+            deadline,
+            trace,
+            span,
+            is_pinned: true,
+            is_from_leader: false,
+            respond,
+        };
         super::submit(self.key.clone(), pending, step);
     }
 

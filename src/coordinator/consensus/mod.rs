@@ -39,6 +39,19 @@ use crate::machine::Step;
 use crate::scope::{OwnedScope, RequestScope, Respond};
 use crate::{check_not_recreated, keyspace, policy, quorum};
 
+/// The source of an operation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Submitter {
+    /// This node, which coordinates a client's request.
+    Local,
+    /// Another node, which has forwarded the operation.
+    Peer(NodeId),
+    /// The key's *leader*, which the layer above has chosen as the only user of the key. The leader does its own routing
+    /// and admission control, so its operations are never forwarded, and are exempt from quotas, from waiting for
+    /// evictions and from reserving memory. Safety does not depend on there being only one leader.
+    Leader,
+}
+
 /// Converts a Redis command into an operation for consensus.
 pub fn command(base: &NodeHandles, request: CommandRequest) -> Result<Submission, ServeError> {
     let CommandRequest { namespace, key, command, watch, w } = request;
@@ -63,11 +76,11 @@ pub fn command(base: &NodeHandles, request: CommandRequest) -> Result<Submission
     })
 }
 
-/// Validates and starts an operation. `sender` is the node that forwarded the operation, if any.
+/// Validates and starts an operation.
 pub fn run(
     coordinator: &Coordinator,
     mut submission: Submission,
-    sender: Option<NodeId>,
+    submitter: Submitter,
     scope: OwnedScope,
     respond: impl Respond<Applied>,
 ) {
@@ -85,14 +98,15 @@ pub fn run(
         has_remote_owner && owners.contains(&coordinator.id) && !owners.contains(&sender) && !view.is_remote(sender)
     };
     // A repeated attempt stays here, because the preferred owner may be the one that failed.
-    let is_pinned = submission.is_repeated() || sender.is_some_and(|sender| !is_first_hop(sender));
+    let is_pinned = submission.is_repeated() || matches!(submitter, Submitter::Peer(sender) if !is_first_hop(sender));
+    let is_from_leader = submitter == Submitter::Leader;
     let own_scope = scope.clone();
     let mut respond: OnApplied = Box::new(move |applied| respond(applied, &own_scope));
     if let Some(known) = submission.known_values.take() {
         respond = omit_known_values(coordinator, known, respond);
     }
     let pending = Pending::new(submission, scope.borrow(), respond);
-    start(coordinator, key, Pending { is_pinned, ..pending });
+    start(coordinator, key, Pending { is_pinned, is_from_leader, ..pending });
 }
 
 /// Makes the callback of a forwarded read leave out the values that its sender has.

@@ -2,7 +2,7 @@
 //!
 //! A batch first tries a fast round, which skips phase 1 of Paxos by assuming that the local record is current. If that
 //! fails, the batch is either forwarded to the key's preferred owner, or this node runs full rounds until the batch is
-//! decided.
+//! decided. The operations of a [leader](super::Submitter::Leader) stay on this node, whichever owner is preferred.
 //!
 //! | Round | Steps |
 //! |---|---|
@@ -17,7 +17,6 @@ use bytes::Bytes;
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::env::{millis, pause};
-use dynamomini_model::internal_key::InternalKey;
 use dynamomini_model::record;
 use dynamomini_model::types::{Consistency, NamespacePolicy};
 use dynamomini_model::version::{Ballot, NewValue, Siblings};
@@ -280,11 +279,7 @@ impl Proposer {
         if deadline <= step.now {
             return Err(ServeError::Overloaded("timed out waiting for consensus on the key".to_owned()));
         }
-        // In an atomic namespace, consensus runs only on the register.
-        let is_register = record::internal_kind(&round.key.key) == Some(InternalKey::Register);
-        if !is_register && round.view.is_atomic(&self.batch.key.namespace) {
-            return Err(ServeError::Unavailable(format!("namespace {} has become atomic", self.batch.key.namespace)));
-        }
+        self.batch.check_namespace(&round.view)?;
         let readable = shared.replica.check_readable(ReadScope::Key(&round.key.key));
         let gate = shared.replica.gate();
         if readable.is_err() && gate.phase() == RecoveryPhase::Checking && !gate.is_check_overdue() {
@@ -333,7 +328,7 @@ impl Proposer {
             step.since(first.sent)
                 < limits::EVICTION_WAIT_MAX.min(first.deadline.saturating_duration_since(step.now) / 2)
         };
-        if !is_register
+        if !self.batch.is_from_leader()
             && shared.replica.usage().is_behind(&round.key.key)
             && self.batch.operations.iter().all(may_add)
             && may_wait()
@@ -359,8 +354,7 @@ impl Proposer {
     /// and the round must end without a proposal.
     fn reserve(&mut self, round: &Round, bytes: usize, step: &mut Step<'_>) -> Option<StepOutcome> {
         let missing = bytes.saturating_sub(self.memory.as_ref().map_or(0, RecordPermit::bytes));
-        // The sequencer of an atomic namespace has reserved the changes in its register.
-        if !is_large(missing) || record::internal_kind(&round.key.key).is_some() {
+        if !is_large(missing) || self.batch.is_from_leader() {
             return None;
         }
         // Batches that kept their permits while they waited for larger ones could block each other.
@@ -393,7 +387,8 @@ impl Proposer {
         let is_hidden = matches!(failure, Failure::Conflict) && self.suspects_hidden_proposer(round, step.shared);
         let (rtt, remaining) =
             (round.longest_rtt(step).max(BACKOFF_MIN), round.deadline().saturating_duration_since(step.now));
-        // The preferred owner keeps the key busy, so it must leave a gap for the rounds that it cannot see.
+        // The operations that are forwarded to the preferred owner can keep the key busy, so that owner must leave a gap for
+        // the rounds that it cannot see.
         let gap = if is_preferred && is_hidden { HIDDEN_ROUND_TRIPS * rtt } else { Duration::ZERO };
 
         let (shared, batch) = (step.shared, &mut self.batch);
@@ -434,7 +429,8 @@ impl Proposer {
             let max = (duration * (1 << self.failures.min(10))).min(BACKOFF_MAX);
             // Near the deadline, spend the remaining time on rounds. Newer batches keep winning while this one waits.
             let max = max.min(duration.max(remaining / 4));
-            // The operations of all nodes are queued at the preferred owner, so it pauses only briefly.
+            // The preferred owner pauses only briefly, because the other nodes' operations may be queued behind this batch.
+            // Between rival leaders, which forward nothing, the shorter pause only breaks the tie.
             let max = if is_conflict && is_preferred { max.min(rtt + gap) } else { max };
             let backoff = max.mul_f64(shared.env.rng("backoff").random_range(0.0..1.0));
             let min = if is_conflict { duel_pause(rtt, self.failures, duration, remaining) } else { Duration::ZERO };
@@ -647,9 +643,9 @@ impl Proposer {
 
         shared.meters.consensus_full_rounds.increment();
         self.ballot = ballot;
-        // The register of an atomic namespace can be large, and every batch is a full round during an ownership change.
-        let is_register = record::internal_kind(&round.key.key) == Some(InternalKey::Register);
-        let is_costly = is_register || shared.replica.has_large_record(&round.key);
+        // A leader writes its key continuously, and each write takes a full round during an ownership change. The other
+        // owners should not return the record that often, even if it is small.
+        let is_costly = self.batch.is_from_leader() || shared.replica.has_large_record(&round.key);
         if !is_costly && !round.voters().any(|node| round.view.is_remote(node)) {
             return self.prepare(round, ballot, None, step);
         }
@@ -750,9 +746,7 @@ impl Proposer {
             Base::Promised(promises) => &promises.base,
             Base::Lost(..) => &empty,
         };
-        // The sequencer of an atomic namespace has checked the changes in its register.
-        let quota =
-            shared.replica.quota_check(&round.key.key).filter(|_| record::internal_kind(&round.key.key).is_none());
+        let quota = shared.replica.quota_check(&round.key.key).filter(|_| !batch.is_from_leader());
         let is_reserved = record::is_reserved(&round.key.key);
         let submissions = batch.operations.iter().map(|pending| &pending.submission);
         let operations = submissions.zip((0..).map(|index| batch.history(index, round, &base, now)));
