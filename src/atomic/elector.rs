@@ -29,6 +29,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::election::{Election, Poll, Vote, offers_to_resign};
+use crate::probe::Probe;
 use crate::storage::Place;
 use crate::upgrade;
 
@@ -193,9 +194,7 @@ impl Elector {
                 () = &mut changed => changed.set(self.changed.notified()),
                 () = &mut probes => {}
             }
-            // A slow link alone is no reason, because the repetition would have to wait for the first attempt.
-            let is_hop_lost = route.hop == self.coordinator.id || self.link_quality(route.hop) >= LinkQuality::Silent;
-            if self.is_replaced(route) || is_hop_lost && self.route().is_none_or(|better| better.hop != route.hop) {
+            if self.is_replaced(route) || self.should_leave_hop(route.hop) {
                 return;
             }
         }
@@ -203,6 +202,13 @@ impl Elector {
 
     fn is_replaced(&self, route: Route) -> bool {
         route.term.is_some_and(|term| self.sequencer() != Some(term.sequencer))
+    }
+
+    /// Checks whether a bundle should stop waiting at the first node of its route, although the sequencer is the same.
+    fn should_leave_hop(&self, hop: NodeId) -> bool {
+        // A slow link alone is no reason, because the repetition would have to wait for the first attempt.
+        let has_working_link = hop != self.coordinator.id && self.link_quality(hop) < LinkQuality::Silent;
+        !has_working_link && self.route().is_none_or(|current| current.hop != hop)
     }
 
     /// Probes the first node of a route, and polls the owners if that node is silent or slow.
@@ -218,18 +224,18 @@ impl Elector {
             Probed::Busy => false,
             Probed::Responded(delay) => {
                 let is_slow = offers_to_resign(delay) || self.link_quality(route.hop) != LinkQuality::Good;
-                is_slow
-                    && self
-                        .latest_poll
-                        .lock()
-                        .await
-                        .as_ref()
-                        .is_none_or(|poll| poll.ended.elapsed() >= SLOW_POLL_INTERVAL)
+                is_slow && !self.has_polled_recently().await
             }
         };
         if is_suspect {
             self.poll().await;
         }
+    }
+
+    /// Checks whether a poll has ended within [`SLOW_POLL_INTERVAL`]. Waits for a poll that is in progress.
+    async fn has_polled_recently(&self) -> bool {
+        let latest = self.latest_poll.lock().await;
+        latest.as_ref().is_some_and(|poll| poll.ended.elapsed() < SLOW_POLL_INTERVAL)
     }
 
     /// Checks whether the current route uses other nodes than `failed`.
@@ -392,20 +398,17 @@ impl Elector {
         if coordinator.peer(node).runs_release_0_4() {
             return upgrade::probe(coordinator, node).await;
         }
-        let activity = coordinator.peer(node).activity();
+        let probe = Probe::start(coordinator, node);
         let options = CallOptions::internal(probe_interval(coordinator, node));
         if let Ok(report) = self.query(node, None, options).await {
             return Probed::Responded(report.delay);
         }
 
-        // A large transfer can delay the probe on a slow link, and a long batch can delay the response.
-        let peer = coordinator.peer(node);
-        let is_excused = peer.activity() > activity || self.is_busy() && self.sequencer() == Some(node);
-        if is_excused && peer.is_connected() && options.deadline <= Instant::now() {
-            return Probed::Busy;
-        }
-        coordinator.peers.mark_silent(node);
-        Probed::Silent
+        // Link activity or a long batch explains a timeout, but no other failure.
+        let has_timed_out = coordinator.peer(node).is_connected() && options.deadline <= Instant::now();
+        let runs_long_batch = self.is_busy() && self.sequencer() == Some(node);
+        let is_busy = has_timed_out && (probe.has_link_activity() || runs_long_batch);
+        probe.fail(is_busy)
     }
 
     /// Checks whether a node responds to this node or to another owner.

@@ -4,7 +4,8 @@
 //! A transaction takes this path:
 //!
 //! 1. `sessions` queues it on the node of its client, and `delivery` sends it to an owner as part of a bundle.
-//!    The `elector` finds that owner, by the rules of the `election` or those for an `upgrade`.
+//!    The `elector` finds that owner, by the rules of the `election` or those for an `upgrade`, and checks
+//!    it with a `probe`.
 //! 2. That owner's `sequencer` runs the waiting bundles as a `batch`. `execute` runs one transaction on the
 //!    `draft` and its `listing`s. Blocking commands stay among the `waiters`, where `renewal` and `parking`
 //!    keep them alive.
@@ -41,6 +42,7 @@ mod memory;
 mod native;
 mod notifications;
 mod parking;
+mod probe;
 mod register;
 mod renewal;
 mod request;

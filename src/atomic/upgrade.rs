@@ -10,6 +10,8 @@ use dynamomini_model::types::NodeId;
 use dynamomini_wire::consensus::Submission;
 use dynamomini_wire::election::{Delay, Probed};
 
+use crate::probe::Probe;
+
 pub(super) fn has_old_owner(coordinator: &Coordinator, owners: &[NodeId]) -> bool {
     owners.iter().any(|owner| coordinator.peer(*owner).runs_release_0_4())
 }
@@ -30,15 +32,12 @@ pub fn submitter(submission: &Submission, sender: Option<NodeId>) -> Submitter {
 
 /// Probes a node with a request that release 0.4.0 knows. A silent node then ranks behind the others.
 pub(super) async fn probe(coordinator: &Coordinator, node: NodeId) -> Probed {
-    let activity = coordinator.peer(node).activity();
+    let probe = Probe::start(coordinator, node);
     if node == coordinator.id || failover::probe(coordinator, node).await {
         return Probed::Responded(Delay(0));
     }
-    if coordinator.peer(node).activity() > activity {
-        return Probed::Busy;
-    }
-    coordinator.peers.mark_silent(node);
-    Probed::Silent
+    let is_busy = probe.has_link_activity();
+    probe.fail(is_busy)
 }
 
 /// Briefly ranks an owner behind the others, because a bundle has failed there. It may be shutting down for its upgrade.
