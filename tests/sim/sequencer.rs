@@ -299,19 +299,26 @@ fn one_owner_cannot_replace_the_sequencer() {
     });
 }
 
-/// The sequencer resumes, and runs the first attempt after its successor has run the repetition.
+/// The sequencer resumes, and receives the first attempt after its successor has run the repetition. The key is deleted
+/// in between, so the `SETNX`, which has changed nothing, would set it if it ran again.
 #[test]
 fn replaced_sequencer_does_not_run_a_bundle_again() {
-    simulate(1, 0.0, |simulation| async move {
-        let (cluster, sequencer, others) = start(simulation, 3, Duration::from_millis(10)).await;
-        let client = &mut cluster.listeners.connection(others[0]);
-        cluster.pause(sequencer);
-        assert_eq!(client.call("INCR b").await, Reply::Integer(2));
-        cluster.resume(sequencer);
-        // The first attempt ends by its deadline.
-        sleep(crate::listeners::COMMAND_TIMEOUT).await;
-        assert_eq!(client.call("GET b").await, Reply::bulk("2"));
-    });
+    for (command, expected, value) in
+        [("INCR b", Reply::Integer(2), "2"), ("GET b", Reply::bulk("1"), "1"), ("SETNX b 5", Reply::Integer(0), "1")]
+    {
+        simulate(1, 0.0, move |simulation| async move {
+            let (cluster, sequencer, others) = start(simulation, 3, Duration::from_millis(10)).await;
+            cluster.pause(sequencer);
+            assert_eq!(cluster.listeners.connection(others[0]).call(command).await, expected, "{command}");
+            // This node has another session, so it leaves the record of the repetition as it is.
+            let client = &mut cluster.listeners.connection(others[1]);
+            assert_eq!(client.call("GETDEL b").await, Reply::bulk(value), "{command}");
+            cluster.resume(sequencer);
+            // The first attempt ends by its deadline.
+            sleep(crate::listeners::COMMAND_TIMEOUT).await;
+            assert_eq!(client.call("EXISTS b").await, Reply::Integer(0), "{command}");
+        });
+    }
 }
 
 /// A node that runs release 0.4.0 names no term, and may choose any owner.
