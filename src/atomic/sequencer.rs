@@ -848,27 +848,4 @@ async fn resume_write(
 }
 
 #[cfg(test)]
-mod tests {
-    use std::future::ready;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn only_a_write_that_a_layout_has_interrupted_is_resumed() {
-        let rejected = ServeError::OldLayout(2);
-        let interrupted = ServeError::uncertain(rejected.reason());
-        let timed_out = ServeError::Uncertain("timed out".to_owned());
-        let success = || ready(Ok(KeyContext::default()));
-        assert_eq!(resume_write(interrupted.clone(), true, success()).await, Ok(KeyContext::default()));
-        for (error, has_new_layout) in [(interrupted, false), (rejected, true), (timed_out, true)] {
-            assert_eq!(resume_write(error.clone(), has_new_layout, success()).await, Err(error));
-        }
-    }
-
-    #[tokio::test]
-    async fn resumed_write_stays_uncertain_after_a_conflict() {
-        let interrupted = ServeError::uncertain(ServeError::OldLayout(2).reason());
-        let conflict = ready(Err(ServeError::Condition("the key has changed".to_owned())));
-        assert_eq!(resume_write(interrupted.clone(), true, conflict).await, Err(interrupted));
-    }
-}
+mod tests;

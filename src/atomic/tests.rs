@@ -32,7 +32,7 @@ const BULK_BYTES: usize = 3_000_000;
 /// `-k` decrements it or blocks. `=k` is like `-k`, with a wait condition. `*k` is like `?k`, but first misses many other
 /// keys, one in each run.
 #[derive(Default)]
-struct Counters {
+pub(super) struct Counters {
     runs: AtomicUsize,
     /// The number of runs in which a script would have had its whole time limit.
     full_time_runs: AtomicUsize,
@@ -178,7 +178,7 @@ impl Fixture {
     }
 }
 
-fn bundle(session: u64, commands: &[&str]) -> Bundle {
+pub(super) fn bundle(session: u64, commands: &[&str]) -> Bundle {
     let mut transactions = Vec::new();
     for command in commands {
         let encoded = Blob::copy(command.as_bytes());
@@ -197,11 +197,11 @@ fn bundle(session: u64, commands: &[&str]) -> Bundle {
     }
 }
 
-fn repeated(bundle: Bundle) -> Bundle {
+pub(super) fn repeated(bundle: Bundle) -> Bundle {
     Bundle { is_repeated: true, ..bundle }
 }
 
-fn waiter(session: u64, node: NodeId, age_ms: u64) -> Bundle {
+pub(super) fn waiter(session: u64, node: NodeId, age_ms: u64) -> Bundle {
     let wait = Wait { node, keys: vec![Blob::copy(b"k")], age_ms, has_blocked: true };
     Bundle { wait: Some(wait), ..bundle(session, &["-k"]) }
 }
@@ -224,7 +224,7 @@ fn reply(mut response: oneshot::Receiver<Response>) -> Result<BundleReply, Serve
     }
 }
 
-fn counts(counts: &[u8]) -> Result<BundleReply, ServeError> {
+pub(super) fn counts(counts: &[u8]) -> Result<BundleReply, ServeError> {
     Ok(BundleReply::Done(counts.iter().map(|count| Ok(Output::Reply(Blob::copy(&[*count])))).collect()))
 }
 
