@@ -44,3 +44,34 @@ pub(super) async fn probe(coordinator: &Coordinator, node: NodeId) -> Probed {
 pub(super) fn leave(coordinator: &Coordinator, node: NodeId) {
     coordinator.peers.avoid(node);
 }
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use dynamomini_model::types::Namespace;
+    use dynamomini_placement::quorum::SiteMajorities;
+    use dynamomini_wire::blob::Blob;
+    use dynamomini_wire::consensus::Operation;
+
+    use super::*;
+
+    #[test]
+    fn only_a_node_acts_for_the_leader_of_the_register() {
+        let read = |key: Bytes| Submission {
+            namespace: Namespace::default(),
+            key: Blob(key),
+            operation: Operation::Read,
+            replicas: 0,
+            sites: SiteMajorities::None,
+            sloppy: false,
+            age_ms: 0,
+            forwarded: None,
+            known_values: None,
+        };
+        let register = read(InternalKey::Register.key(&[]));
+        let node = NodeId(1);
+        assert_eq!(submitter(&register, Some(node)), Submitter::Leader);
+        assert_eq!(submitter(&register, None), Submitter::Local);
+        assert_eq!(submitter(&read("k".into()), Some(node)), Submitter::Peer(node));
+    }
+}
