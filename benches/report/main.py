@@ -1,8 +1,8 @@
 """Runs the benchmarks on a release build, and writes their figures to docs/reference/benchmarks.md and README.md.
 
-It needs root, Redis, iproute2 and nftables, and an otherwise idle machine. The two rehearsals take half an hour, and the
-other sections about 25 minutes. Results are kept in target/benchmarks for each commit of the program, so an interrupted
-run resumes. The documents never mix commits: a section without a result is shown as not measured.
+It needs root, Redis, iproute2, nftables, Node.js with npm, and an otherwise idle machine. The two rehearsals take half
+an hour, and the other sections about 25 minutes. Results are kept in target/benchmarks for each commit of the program, so
+an interrupted run resumes. The documents never mix commits: a section without a result is shown as not measured.
 """
 
 import argparse
@@ -21,14 +21,14 @@ from pathlib import Path
 
 import failures
 import footprint
+import jobs
 import network
 import rehearsal
 import throughput
 from plots import PLOTS
-from processes import output
+from processes import TARGET, output
 from table import Table, row_with, to_markdown
 
-TARGET = Path(os.environ.get("CARGO_TARGET_DIR", "target")).resolve()
 DOCUMENTS = [Path("docs/reference/benchmarks.md"), Path("README.md")]
 # The files from which the program is built.
 SOURCES = ["src", "build.rs", "Cargo.toml", "Cargo.lock"]
@@ -39,6 +39,7 @@ SECTIONS: dict[str, Callable[[Path], Table]] = {
     "requests": throughput.requests,
     "pipelines": throughput.pipelines,
     "commands": throughput.commands,
+    "jobs": jobs.measure,
     "cache": throughput.beyond_cache,
     "nodes": throughput.cluster_sizes,
     "failures": failures.measure,
@@ -133,6 +134,8 @@ def main() -> None:
     if output("git", "status", "--porcelain", "--", *SOURCES):
         sys.exit("error: the source has uncommitted changes; commit them, so that the figures can name their commit")
     tools = ["redis-server", "redis-cli", "redis-benchmark", "ip", "nft"]
+    if "jobs" in options.sections:
+        tools += ["node", "npm"]
     if options.program:
         tools.append(str(program))
         if {"loss", "links"} & set(options.sections):

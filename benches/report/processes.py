@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import signal
 import subprocess
 import time
@@ -9,6 +10,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+TARGET = Path(os.environ.get("CARGO_TARGET_DIR", "target")).resolve()
 TIMEOUT_SECONDS = 300
 # The defaults of a deployed node. `dev` would choose larger packets, which suit only loopback, and a larger cache.
 DEPLOYED = ["net.mtu_max=1452", "storage.cache_mib=256"]
@@ -45,11 +47,11 @@ def server(command: list[str | Path], log: Path, ready: str) -> Iterator[subproc
 
 @contextlib.contextmanager
 def dev_cluster(
-    program: Path, directory: Path, nodes: int, settings: list[str], engine: str = "embedded"
+    program: Path, directory: Path, nodes: int, settings: list[str], engine: str = "embedded", base_port: int = 23_400
 ) -> Iterator[list[dict[str, Any]]]:
     """Runs `dynamomini dev`, and yields the nodes as `cluster.json` describes them."""
     command: list[str | Path] = [program, "dev", "--nodes", str(nodes), "--storage", engine]
-    command += ["--dir", directory / "cluster", "--base-port", "23400", "--"]
+    command += ["--dir", directory / "cluster", "--base-port", str(base_port), "--"]
     values = dict(setting.split("=", 1) for setting in DEPLOYED + settings)
     command += [f"--set={key}={value}" for key, value in values.items()]
     with server(command, directory / "dev.log", "\nready"):
