@@ -160,9 +160,9 @@ function task({ id, state, what, done, total, waits_for: waits }) {
   // A progress bar without a value is shown as indeterminate.
   if (total > 0) [bar.max, bar.value] = [total, done];
   bar.setAttribute("aria-label", what);
-  const progress = total > 0 ? `${number.format(done)} of ${number.format(total)} partitions` : "not started";
+  const progress = total > 0 ? `: ${number.format(done)} of ${number.format(total)} partitions` : "";
   const more = waits.length ? `; waiting for: ${waits.join("; ")}` : "";
-  return make("li", "", make("strong", "", what), bar, make("p", "dim", `${id}, ${state}: ${progress}${more}`));
+  return make("li", "", make("strong", "", what), bar, make("p", "dim", `${id}, ${state}${progress}${more}`));
 }
 
 // The states of a partition, each with its class, its description and a function that counts it.
@@ -275,7 +275,7 @@ function quota(namespace) {
   const part = (used, max, format, unit) =>
     (used !== null || max !== null) && `${used === null ? "–" : format(used)}${max === null ? "" : ` of ${format(max)}`}${unit}`;
   const keys = part(namespace.keys, namespace.max_keys, (count) => number.format(count), " keys");
-  return [keys, part(namespace.bytes, namespace.max_bytes, bytes, "")].filter(Boolean).join(", ") || "none";
+  return [keys, part(namespace.bytes, namespace.max_bytes, bytes, "")].filter(Boolean).join(", ") || "no quota";
 }
 
 function rateLimit({ requests_per_s: requests, bytes_per_s: size }) {
@@ -399,6 +399,10 @@ function show(cluster) {
   find("availability").replaceChildren(...cluster.availability.map(availability));
   find("young").hidden = hour.length > 0;
   find("charts").hidden = !hour.length;
+  // Each node keeps its own history, so the past load of a node disappears from the charts while that node is down.
+  const absent = cluster.members.filter((member) => !isMissing(member.share) && !member.traffic).map((member) => member.id);
+  find("charts-note").hidden = !hour.length || !absent.length;
+  find("charts-note").textContent = `The charts omit the current and past load of nodes that do not respond: ${absent.join(", ")}.`;
   // Do not redraw the charts while the pointer is over them.
   if (hour.length && (!find("charts").matches(":hover") || !find("charts").childElementCount)) {
     find("charts").replaceChildren(...CHARTS.map((one) => chart(one, hour)));
