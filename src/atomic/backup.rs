@@ -10,7 +10,7 @@ use bytes::Bytes;
 use dynamomini_common::knobs::Knob;
 use dynamomini_coordinator::read_level::{ReadLevel, ReadMode};
 use dynamomini_coordinator::records::to_fetched;
-use dynamomini_coordinator::scan::{Scan, Selection};
+use dynamomini_coordinator::scan::{PageEnd, Scan, Selection};
 use dynamomini_coordinator::scope::RequestScope;
 use dynamomini_coordinator::{get, keyspace, policy, quorum, ring};
 use dynamomini_model::internal_key;
@@ -78,7 +78,7 @@ impl AtomicNamespaces {
             Scan { coordinator, ring, needed, keyspace, prefix, limit, wall_ms: 0, selection, is_complete, scope };
         let to_item =
             |_: &Bytes, key: &Bytes, state: &Siblings| is_user_data(key).then(|| (state.clone(), state.value_bytes()));
-        scan.read(cursor, to_item).await
+        scan.read(cursor, PageEnd::AtLimit, to_item).await
     }
 
     /// Reads one page of a snapshot.

@@ -52,7 +52,7 @@ impl AtomicNamespaces {
                 async move {
                     let Output::Entry(entry) = outcome.await? else { return Err(unexpected_output()) };
                     // The sequencer has decided that the value has not expired.
-                    Ok(to_get_result(ConflictPolicy::LastWriteWins, &location, &state_of(&entry), 0))
+                    Ok(to_get_result(ConflictPolicy::LastWriteWins, location.position, &state_of(&entry), 0))
                 }
             };
             let reads = stream::iter(keys.clone()).map(|key| read(&key));

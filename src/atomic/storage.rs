@@ -187,7 +187,7 @@ impl Storage {
         let policy = policy(view, &place.namespace)?;
         let state = get::read_as_leader(coordinator, ring, policy, &location.storage_key, level, self.scope.borrow());
         let state = state.await.map_err(unapplied)?;
-        let mut read = get::to_get_result(ConflictPolicy::LastWriteWins, location, &state, 0);
+        let mut read = get::to_get_result(ConflictPolicy::LastWriteWins, location.position, &state, 0);
         Ok((read.siblings.pop().map(|sibling| sibling.value.0), read.context))
     }
 
@@ -343,7 +343,14 @@ impl Storage {
         loop {
             let generation = completeness.map(Completeness::generation);
             let is_complete = move |partition| completeness.is_some_and(|known| known.includes(partition));
-            let read = scan::scan(&self.coordinator, request.clone(), now_ms, &is_complete, self.scope.borrow());
+            let read = scan::scan(
+                &self.coordinator,
+                request.clone(),
+                scan::PageEnd::AtLimit,
+                now_ms,
+                &is_complete,
+                self.scope.borrow(),
+            );
             let page = Box::pin(read).await.map_err(unapplied)?;
             // If the local store has lost records meanwhile, the page is read again from a majority.
             if completeness.take().map(Completeness::generation) == generation {

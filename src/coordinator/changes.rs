@@ -408,7 +408,7 @@ impl WatchPoll<'_> {
             }
             let mut found = get::to_get_result(
                 policy.conflict,
-                &coordinator.locator.locate(&self.keyspace, &key),
+                coordinator.locator.hash().position_in(self.keyspace.namespace(), &key),
                 &state?,
                 coordinator.env.wall_ms(),
             );

@@ -55,7 +55,7 @@ pub async fn direct_get(
         return Err(ServeError::Unavailable("the key has expired, and a coordinator must delete it".to_owned()));
     }
     let is_small = stored.as_ref().is_none_or(|record| record.len() <= limits::DIRECT_READ_BYTES_MAX);
-    let read = (is_primary || is_small).then(|| get::to_get_result(conflict, &location, &state, wall_ms));
+    let read = (is_primary || is_small).then(|| get::to_get_result(conflict, location.position, &state, wall_ms));
     Ok(DirectRead { digest: stored.as_deref().and_then(record::digest), read })
 }
 
@@ -92,7 +92,7 @@ pub async fn find_duplicates(
     let versions = state.versions().iter().filter(|version| version.is_minted() && !state.is_restored(version));
     Ok(DuplicatesReply {
         versions: versions.map(|version| (version.dot, version.request)).collect(),
-        read: (!replaced.is_empty()).then(|| get::to_get_result(conflict, &location, &state, wall_ms)),
+        read: (!replaced.is_empty()).then(|| get::to_get_result(conflict, location.position, &state, wall_ms)),
         replaced,
     })
 }

@@ -165,12 +165,12 @@ impl Get {
     fn to_result(&self, location: &KeyLocation, found: &PartialState, wall_ms: u64) -> KeyRead {
         let state = &found.state;
         let mut read = match self.client_kind {
-            ClientKind::Native => to_get_result(self.conflict, location, state, wall_ms),
+            ClientKind::Native => to_get_result(self.conflict, location.position, state, wall_ms),
             // Return only the newest version, or nothing if that version has expired. Falling back to an older sibling
             // would make a replaced value visible again.
             ClientKind::SingleValue => {
                 self.coordinator.meters.siblings_left_out.count(usize::from(state.live(wall_ms).count() > 1));
-                to_get_result(ConflictPolicy::LastWriteWins, location, state, wall_ms)
+                to_get_result(ConflictPolicy::LastWriteWins, location.position, state, wall_ms)
             }
         };
         for sibling in &mut read.siblings {
@@ -292,8 +292,8 @@ pub async fn collect_within_limit(
     outcomes
 }
 
-/// Converts a key's state to the result that a client sees.
-pub fn to_get_result(conflict: ConflictPolicy, location: &KeyLocation, state: &Siblings, wall_ms: u64) -> KeyRead {
+/// Converts the state of the key at `position` to the result that a client sees.
+pub fn to_get_result(conflict: ConflictPolicy, position: u64, state: &Siblings, wall_ms: u64) -> KeyRead {
     let info = |version: &Version| SiblingInfo {
         value: Blob(version.value.clone().unwrap_or_default()),
         expires_at: version.expires_at,
@@ -309,6 +309,6 @@ pub fn to_get_result(conflict: ConflictPolicy, location: &KeyLocation, state: &S
 
     let mut wrote = state.requests_seen();
     request_ids::trim(&mut wrote);
-    let context = KeyContext { position: location.position, context: state.context().clone(), request_ids: wrote };
+    let context = KeyContext { position, context: state.context().clone(), request_ids: wrote };
     KeyRead { siblings, context }
 }

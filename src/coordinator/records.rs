@@ -21,7 +21,7 @@ use dynamomini_wire::rpc::{Fetched, Verb};
 use futures_util::future::{BoxFuture, try_join_all};
 
 use crate::read_level::{ReadLevel, ReadMode};
-use crate::scan::{Scan, Selection};
+use crate::scan::{PageEnd, Scan, Selection};
 use crate::scope::RequestScope;
 use crate::{Coordinator, get, keyspace, policy, quorum, ring};
 
@@ -103,7 +103,7 @@ pub fn page<'a>(
             let size = if let Fetched::Record(record) = &fetched { record.len() } else { 0 };
             Some((fetched, size))
         };
-        let (items, next) = scan.read(cursor, to_item).await?;
+        let (items, next) = scan.read(cursor, PageEnd::AtLimit, to_item).await?;
         Ok(BackupReply::Page { items, next })
     })
 }

@@ -19,7 +19,7 @@ use dynamomini_gossip::members::peers::{CallOptions, PeerError, unexpected};
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::record;
-use dynamomini_model::record::RecordError;
+use dynamomini_model::record::{Outline, RecordError};
 use dynamomini_model::types::{Bucket, ConflictPolicy, NodeId, PartitionId};
 use dynamomini_model::version::Siblings;
 use dynamomini_placement::quorum::Quorum;
@@ -62,10 +62,20 @@ const REPLICA_PAGE_TIME: Duration = Duration::from_millis(100);
 /// Checks whether the local replica is known to have everything that a quorum would return for a partition.
 pub type IsComplete<'a> = &'a (dyn Fn(PartitionId) -> bool + Sync);
 
+/// The point at which a response ends once it has reached its limit on keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PageEnd {
+    AtLimit,
+    /// After the keys that were read from the same bucket. This saves further requests if the caller's cursor can only
+    /// name a bucket.
+    AfterBucket,
+}
+
 /// Reads one page of the keys that are live at `wall_ms`.
 pub fn scan<'a>(
     coordinator: &'a Arc<Coordinator>,
     request: ScanRequest,
+    page_end: PageEnd,
     wall_ms: u64,
     is_complete: IsComplete<'a>,
     scope: RequestScope<'a>,
@@ -85,11 +95,12 @@ pub fn scan<'a>(
         let scan = Scan { coordinator, ring, needed, keyspace, prefix, limit, wall_ms, selection, is_complete, scope };
 
         let to_item = |_: &Bytes, key: &Bytes, state: &Siblings| {
-            let found = get::to_get_result(policy.conflict, &coordinator.locator.locate(keyspace, key), state, wall_ms);
+            let position = coordinator.locator.hash().position(&namespace, key);
+            let found = get::to_get_result(policy.conflict, position, state, wall_ms);
             let size = found.siblings.iter().map(|sibling| sibling.value.len()).sum();
             (!found.siblings.is_empty()).then_some((found, size))
         };
-        let (items, next) = scan.read(cursor, to_item).await?;
+        let (items, next) = scan.read(cursor, page_end, to_item).await?;
         Ok(ScanReply { items, next })
     })
 }
@@ -179,6 +190,7 @@ impl Scan<'_> {
     pub async fn read<T>(
         &self,
         from: Option<ScanCursor>,
+        page_end: PageEnd,
         to_item: impl Fn(&Bytes, &Bytes, &Siblings) -> Option<(T, usize)>,
     ) -> Result<(Vec<(Blob, T)>, Option<ScanCursor>), ServeError> {
         let ScanCursor { bucket: start, mut after } = from.unwrap_or(ScanCursor { bucket: Bucket(0), after: None });
@@ -221,7 +233,8 @@ impl Scan<'_> {
                     let Some((item, size)) = to_item(namespaced_key, &key, state) else { continue };
                     bytes += key.len() + size;
                     items.push((Blob(key.clone()), item));
-                    if items.len() >= self.limit || bytes >= Knob::ListingSize.size(limits::SCAN_PAGE_BYTES) {
+                    let is_at_limit = page_end == PageEnd::AtLimit && items.len() >= self.limit;
+                    if is_at_limit || bytes >= Knob::ListingSize.size(limits::SCAN_PAGE_BYTES) {
                         return Ok((items, cursor_after(key)));
                     }
                 }
@@ -231,9 +244,11 @@ impl Scan<'_> {
                 }
 
                 next_bucket += 1;
-                if next_bucket < buckets && (skipped >= limits::SCAN_SKIPPED_MAX || Instant::now() >= soft_deadline) {
-                    // A partial or even empty page with a cursor is better than a timeout.
-                    return Ok((items, Some(ScanCursor { bucket: Bucket(next_bucket), after: None })));
+                // A partial or even empty page with a cursor is better than a timeout.
+                let is_costly = skipped >= limits::SCAN_SKIPPED_MAX || Instant::now() >= soft_deadline;
+                if items.len() >= self.limit || is_costly {
+                    let next = ScanCursor { bucket: Bucket(next_bucket), after: None };
+                    return Ok((items, Some(next).filter(|_| next_bucket < buckets)));
                 }
             }
             let whole_buckets = next_bucket - start.0 - partial_buckets;
@@ -713,10 +728,8 @@ pub fn live_page<'a>(
         let namespace = record::split_namespaced_key(&range.prefix.0).map(|(namespace, _)| namespace);
         let is_ordinary = namespace.is_some_and(|namespace| base.view().atomicity(&namespace) == Atomicity::Ordinary);
         let excluded = if *with_deletes || is_ordinary { None } else { record::internal_range(&range.prefix) };
-        let is_dead = |record: &[u8]| {
-            record::lifetime(record).is_some_and(|lifetime| {
-                if *with_deletes { lifetime.is_expired(*wall_ms) } else { !lifetime.is_live(*wall_ms) }
-            })
+        let is_dead = |Outline { lifetime, .. }| {
+            if *with_deletes { lifetime.is_expired(*wall_ms) } else { !lifetime.is_live(*wall_ms) }
         };
 
         let mut live = LivePage::default();
@@ -738,22 +751,28 @@ pub fn live_page<'a>(
             let skipped = u32::try_from(page.skipped.div_ceil(INDEX_SKIPS_PER_RECORD)).unwrap_or(u32::MAX);
             live.skipped = live.skipped.saturating_add(skipped);
 
+            live.items.reserve(page.items.len());
             let mut records = page.items.into_iter();
             while live.items.len() < limit
                 && let Some((key, mut record)) = records.next()
             {
-                let is_dead = is_dead(&record);
+                let outline = record::outline(&record);
+                let is_dead = outline.is_some_and(is_dead);
                 // A header without its values has no checksum of its own.
-                if !((is_dead || *keys_only) && record::is_header_only(&record)) {
+                let is_header_only = outline.is_some_and(|outline| record.len() < outline.record_bytes());
+                if !((is_dead || *keys_only) && is_header_only) {
                     base.replica.verify(&key, &record)?;
                 }
                 // The engine may return more than the header. A slice would keep those bytes in memory.
-                if *keys_only && let Some(header) = record::without_values(&record) {
-                    record = Bytes::copy_from_slice(header);
+                if *keys_only && let Some(outline) = outline.filter(|outline| outline.header_bytes < record.len()) {
+                    record = Bytes::copy_from_slice(&record[..outline.header_bytes]);
                 }
 
                 bytes += key.len() + record.len();
-                after = Some(Blob(key.clone()));
+                // Only the last key can become the cursor, and cloning a key for the first time allocates.
+                if records.as_slice().is_empty() || !is_dead && live.items.len() + 1 == limit {
+                    after = Some(Blob(key.clone()));
+                }
                 if is_dead {
                     live.skipped += 1;
                 } else {

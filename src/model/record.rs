@@ -338,7 +338,7 @@ pub fn lifetime(record: &[u8]) -> Option<Lifetime> {
 /// Checks whether the bytes are only the first part of a record: the header is complete, but the values that it describes
 /// are not. A storage engine may round the length of a header up.
 pub fn is_header_only(record: &[u8]) -> bool {
-    read_lifetime(record).is_some_and(|(lifetime, header_end)| record.len() - header_end < lifetime.value_bytes)
+    outline(record).is_some_and(|outline| record.len() < outline.record_bytes())
 }
 
 /// Returns the part of a record that precedes its values, or `None` if the header is incomplete. [`decode_header`] can
@@ -380,23 +380,28 @@ pub struct Outline {
     pub versions: usize,
 }
 
+impl Outline {
+    /// Returns the size of the whole record.
+    pub fn record_bytes(self) -> usize {
+        self.header_bytes.saturating_add(self.lifetime.value_bytes)
+    }
+}
+
 /// Reads the outline of a record, or returns `None` if the header is incomplete.
 #[doc(hidden)]
 pub fn outline(record: &[u8]) -> Option<Outline> {
     let mut rest = header_and_values(record)?;
-    for _ in 0..take::<usize>(&mut rest)? {
-        take::<(Actor, u64)>(&mut rest)?;
-    }
+    // An entry of the context consists of a node, an epoch and a counter.
+    let entries = take::<usize>(&mut rest)?;
+    skip_varints(&mut rest, entries.saturating_mul(3))?;
 
     let mut lifetime = Lifetime::default();
     let versions = take::<usize>(&mut rest)?;
     for _ in 0..versions {
         // A sequence is encoded as its length followed by its elements.
         let version = take::<VersionHeader<usize>>(&mut rest)?;
-        // A request ID is two varints, and only the last byte of a varint is below 0x80.
-        for _ in 0..version.supersedes.saturating_mul(2) {
-            rest = &rest[rest.iter().position(|byte| *byte < 0x80)? + 1..];
-        }
+        // A request ID consists of a client and a sequence number.
+        skip_varints(&mut rest, version.supersedes.saturating_mul(2))?;
 
         lifetime.written_at = lifetime.written_at.max(version.stamp.wall_ms());
         lifetime.dead_at = lifetime.dead_at.max(lifetime.written_at);
@@ -458,6 +463,14 @@ pub fn ballot(record: &[u8]) -> Ballot {
 }
 
 /// Decodes a value from the front of `rest`, and advances `rest` past it.
+/// Skips integers without decoding them. Only the last byte of a varint is below 0x80.
+fn skip_varints(rest: &mut &[u8], count: usize) -> Option<()> {
+    for _ in 0..count {
+        *rest = &rest[rest.iter().position(|byte| *byte < 0x80)? + 1..];
+    }
+    Some(())
+}
+
 fn take<T: DeserializeOwned>(rest: &mut &[u8]) -> Option<T> {
     let (value, after) = postcard::take_from_bytes(rest).ok()?;
     *rest = after;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dynamomini_coordinator::Coordinator;
+use dynamomini_coordinator::scan::PageEnd;
 use dynamomini_coordinator::scope::{RequestScope, StageTimings};
 use dynamomini_model::internal_key;
 use dynamomini_model::types::{Consistency, Namespace, TraceId};
@@ -48,7 +49,9 @@ pub(crate) fn check_keys(
                 work: &work,
             };
             let wall_ms = coordinator.env.wall_ms();
-            let page = dynamomini_coordinator::scan(&coordinator, request, wall_ms, &|_| false, scope).await?;
+            let page =
+                dynamomini_coordinator::scan(&coordinator, request, PageEnd::AtLimit, wall_ms, &|_| false, scope)
+                    .await?;
 
             if let Some((key, _)) = page.items.first() {
                 return Err(ServeError::Invalid(format!(

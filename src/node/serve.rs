@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::{coverage, limits};
+use dynamomini_coordinator::scan::PageEnd;
 use dynamomini_coordinator::scope::{OwnedScope, RequestScope, Respond, StageTimings};
 use dynamomini_coordinator::{ClientPut, consensus, direct_get, find_duplicates, key_pages, live_page, pass_on};
 use dynamomini_gossip::members::gossip;
@@ -494,7 +495,7 @@ impl Serve {
 
         match request {
             Request::FetchSmall { key, confirmed } => self.fetch_small(key, confirmed, scope.deadline).await,
-            Request::Scan(scan) => self.scan(scan, scope).await,
+            Request::Scan(scan) => Box::pin(self.scan(caller, scan, scope)).await,
             Request::Count(count) => Box::pin(self.count(count, scope)).await,
             Request::PartitionCounts(request) => Box::pin(self.partition_counts(request, scope.deadline)).await,
             Request::DirectGet(get) => Box::pin(direct_get(&core.coordinator, get, scope)).await.map(Reply::DirectRead),
@@ -606,7 +607,12 @@ impl Serve {
         Ok(Reply::Bundle(reply))
     }
 
-    async fn scan(&self, mut scan: ScanRequest, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
+    async fn scan(
+        &self,
+        caller: Caller<'_>,
+        mut scan: ScanRequest,
+        scope: RequestScope<'_>,
+    ) -> Result<Reply, ServeError> {
         let namespace = scan.namespace.clone();
         let is_atomic = self.0.view().is_atomic(&namespace);
         let mut flushed = None;
@@ -620,10 +626,13 @@ impl Serve {
         }
         let span = tracing::debug_span!("coordinate_scan", limit);
         let coordinator = &self.0.coordinator;
-        let mut page = dynamomini_coordinator::scan(coordinator, scan, coordinator.env.wall_ms(), &|_| false, scope)
-            .instrument(span)
-            .await?;
-        if let Some(flushed) = flushed {
+        // The cursor of a Redis client is the number of a bucket.
+        let page_end = if caller.peer.is_none() { PageEnd::AfterBucket } else { PageEnd::AtLimit };
+        let mut page =
+            dynamomini_coordinator::scan(coordinator, scan, page_end, coordinator.env.wall_ms(), &|_| false, scope)
+                .instrument(span)
+                .await?;
+        if let Some(flushed) = flushed.filter(|flushed| !flushed.is_empty()) {
             flushed.remove_from(&mut page);
             // More keys may remain than the client has requested.
             let kept = (limit as usize).max(1);

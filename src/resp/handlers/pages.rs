@@ -155,6 +155,7 @@ impl<'a> Pages<'a> {
             let limit = limit.min(limits::SCAN_PAGE_MAX);
             let Some(page) = self.next(limit).await? else { break };
             let is_short = page.len() < limit;
+            let is_overdue = self.is_overdue(found.keys.len() + page.len());
             for key in page {
                 let bucket = local.bucket(&self.namespace, &key);
                 if stop_bucket.is_some_and(|stop_bucket| stop_bucket != bucket) {
@@ -162,16 +163,20 @@ impl<'a> Pages<'a> {
                 }
                 found.push(key);
                 current = bucket;
-                if found.keys.len() >= min_keys || self.is_overdue(found.keys.len()) {
+                if found.keys.len() >= min_keys {
                     stop_bucket = Some(bucket);
                 }
+            }
+
+            if is_overdue && !found.keys.is_empty() {
+                stop_bucket.get_or_insert(current);
             }
 
             // If the cursor has moved to a later bucket, no key of that bucket has been collected yet. It is safe to
             // stop here, because the next call starts that bucket from its beginning.
             if let Some(ScanCursor { bucket, .. }) = &self.next
                 && *bucket > current
-                && (stop_bucket.is_some() || (self.is_single_step && is_short) || self.is_overdue(found.keys.len()))
+                && (stop_bucket.is_some() || (self.is_single_step && is_short) || is_overdue)
             {
                 return Ok((found.keys, Some(bucket.0)));
             }
