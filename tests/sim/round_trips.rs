@@ -2,6 +2,7 @@
 //! fixed latency, so the count follows from the elapsed virtual time. Run with `--nocapture` to see the figures.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dynamomini::client::{Client, SetOptions};
@@ -350,5 +351,40 @@ fn direct_reads_never_return_a_stale_copy() {
         assert!(cluster.metric(3, "dynamomini_direct_gets_total").await > direct_before);
         sleep(8 * ROUND_TRIP).await;
         assert!(stored(3).await == stored(2).await, "read repair must update the stale owner");
+    });
+}
+
+/// A Redis cursor names a bucket, so a step of `SCAN` must read to the end of one. That needs no further request.
+#[test]
+fn scan_step_ends_its_bucket_without_a_further_request() {
+    const STORED: usize = 2_000;
+    const COUNT: usize = 200;
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation).await;
+        let mut connection = cluster.listeners.connection(1);
+        for first in (0..STORED).step_by(100) {
+            let pairs: String = (first..first + 100).map(|key| format!(" k{key} v")).collect();
+            assert!(!connection.call(&format!("MSET{pairs}")).await.is_error());
+        }
+        sleep(Duration::from_secs(5)).await;
+
+        let mut cursor = "0".to_owned();
+        let mut listed = Vec::new();
+        loop {
+            let started = Instant::now();
+            let reply = connection.call(&format!("SCAN {cursor} COUNT {COUNT}")).await;
+            // The first bucket gives an estimate of the number of buckets to read, which may be too low once.
+            assert!(started.elapsed() < 4 * ROUND_TRIP, "cursor {cursor}: {:?}", started.elapsed());
+            let Reply::Array(page) = reply else { panic!("{reply}") };
+            let [Reply::Bulk(next), Reply::Array(keys)] = &page[..] else { panic!("{page:?}") };
+            listed.extend(keys.iter().map(Reply::to_string));
+            cursor = String::from_utf8(next.to_vec()).unwrap();
+            if cursor == "0" {
+                break;
+            }
+            assert!(keys.len() >= COUNT, "only the last step has fewer keys");
+        }
+        assert_eq!(listed.len(), STORED);
+        assert_eq!(listed.iter().collect::<BTreeSet<_>>().len(), STORED);
     });
 }
