@@ -307,6 +307,7 @@ impl LocalClient {
         }
         let bytes = request.key.len() + request.command.len();
         let submission = consensus::command(self.core(), request)?;
+        self.core().meters.puts.increment();
         match self.serve(principal, Request::Submit(submission), bytes, deadline).await {
             Reply::Applied(Applied::Replied(reply)) => Ok(reply.0),
             other => Err(into_error(other)),

@@ -37,6 +37,8 @@ pub struct Overview {
     pub loads: Arc<BTreeMap<NodeName, NodeLoad>>,
     /// The namespaces, each with its policy and its rate limit on this node.
     pub namespaces: Vec<(Namespace, NamespacePolicy, RateLimit)>,
+    /// The namespaces that are atomic.
+    pub atomic: Vec<Namespace>,
     /// The namespaces that have a quota or an eviction policy, each with its usage if this node knows it.
     pub quotas: BTreeMap<Namespace, (Quota, Option<NamespaceUsage>)>,
 }
@@ -107,8 +109,11 @@ impl Observer {
         );
 
         let view = core.view();
-        // If namespaces have different replica counts, the ring with the most replicas is the most informative.
-        let balance = view.rings().max_by_key(|ring| ring.replicas()).map(dynamomini_placement::ring::Ring::balance);
+        // The ring with the most replicas is the most informative. That of an atomic namespace has only one set of owners,
+        // so it says nothing about the balance.
+        let widest = view.namespaces().max_by_key(|(name, policy)| (!view.is_atomic(name), policy.n));
+        let balance = widest.and_then(|(name, _)| view.ring_of(name)).map(|ring| ring.balance());
+        let atomic = view.namespaces().map(|(name, _)| name).filter(|name| view.is_atomic(name));
         let shares = balance.iter().flat_map(|balance| &balance.nodes).map(|load| Share {
             node: view.name_of(load.node),
             partitions: load.owned,
@@ -129,6 +134,7 @@ impl Observer {
             activity,
             loads,
             namespaces: namespaces.collect(),
+            atomic: atomic.cloned().collect(),
             quotas: quotas.collect(),
         })
     }

@@ -54,6 +54,7 @@ mod memory;
 mod outages;
 mod overdue;
 mod overload;
+mod overview;
 mod overwrite;
 mod ownership;
 mod pubsub;

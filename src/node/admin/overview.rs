@@ -15,7 +15,8 @@ use crate::{Overview, Share};
 
 /// Builds the JSON object with all data that the page displays.
 pub(crate) fn object(overview: &Overview) -> Value {
-    let Overview { cluster, partitions, members, shares, examination, activity, loads, namespaces, quotas } = overview;
+    let Overview { cluster, partitions, members, shares, examination, activity, loads, namespaces, atomic, quotas } =
+        overview;
     let reports: BTreeMap<&str, &QueryResult> =
         examination.reports.iter().map(|node_report| (node_report.node.as_str(), node_report)).collect();
     let shares_by_node: BTreeMap<&str, &Share> = shares.iter().map(|share| (share.node.as_str(), share)).collect();
@@ -32,7 +33,7 @@ pub(crate) fn object(overview: &Overview) -> Value {
         "gossip": members.gossip,
         "findings": health["findings"],
         "availability": health["availability"],
-        "namespaces": namespaces.iter().map(|entry| namespace(entry, quotas.get(&entry.0).copied().unwrap_or_default())).collect::<Vec<_>>(),
+        "namespaces": namespaces.iter().map(|entry| namespace(entry, atomic.contains(&entry.0), quotas.get(&entry.0).copied().unwrap_or_default())).collect::<Vec<_>>(),
         "accepted": health["accepted"],
         "site_lag": site_links.iter().filter(|link| !link["writes"].is_null()).collect::<Vec<_>>(),
         "site_links": site_links,
@@ -79,6 +80,7 @@ fn site_links(
 
 fn namespace(
     (name, policy, rate_limit): &(Namespace, NamespacePolicy, RateLimit),
+    is_atomic: bool,
     (quota, usage): (Quota, Option<NamespaceUsage>),
 ) -> Value {
     json!({
@@ -86,6 +88,7 @@ fn namespace(
         "n": policy.n,
         "r": policy.r.to_string(),
         "w": policy.w.to_string(),
+        "atomic": is_atomic,
         "conflict": policy.conflict.to_string(),
         "ttl_ms": policy.ttl.map(millis),
         "requests_per_s": rate_limit.requests,

@@ -264,7 +264,7 @@ const NAMESPACE_COLUMNS = [
   { label: "Replicas", show: (namespace) => namespace.n },
   { label: "Read level", show: (namespace) => namespace.r },
   { label: "Write level", show: (namespace) => namespace.w },
-  { label: "Conflicts", show: (namespace) => namespace.conflict },
+  { label: "Conflicts", show: (namespace) => (namespace.atomic ? "atomic" : namespace.conflict) },
   { label: "Default TTL", show: (namespace) => (namespace.ttl_ms ? duration(namespace.ttl_ms, true) : "none") },
   { label: "Rate limit per node", show: rateLimit },
   { label: "Usage and quota", show: quota },
