@@ -10,6 +10,8 @@ use dynamomini_placement::view::ClusterView;
 
 /// The name shown for [`Actor::REGISTER`], whose counters are ballots.
 const CONSENSUS: &str = "consensus";
+/// The name shown for [`Actor::ATOMIC`], whose counters are the numbers of changes.
+const ATOMIC: &str = "atomic";
 
 /// Formats versions with the names of the nodes that assigned them.
 #[derive(Debug, Clone)]
@@ -45,7 +47,7 @@ impl VersionFormat {
 
         // Each restart raises a node's counters by 2^32, so the two halves are easier to read than their sum.
         let restarts = dot.counter >> COUNTS_PER_START_BITS;
-        if dot.actor == Actor::REGISTER || restarts == 0 {
+        if matches!(dot.actor, Actor::REGISTER | Actor::ATOMIC) || restarts == 0 {
             return format!("{name}{epoch}:{}", dot.counter);
         }
         let count = dot.counter - (restarts << COUNTS_PER_START_BITS);
@@ -65,6 +67,7 @@ impl VersionFormat {
         match self.names.get(&actor.node) {
             Some(name) => name.to_string(),
             None if actor == Actor::REGISTER => CONSENSUS.to_owned(),
+            None if actor == Actor::ATOMIC => ATOMIC.to_owned(),
             None => actor.node.to_string(),
         }
     }
@@ -98,8 +101,9 @@ mod tests {
     }
 
     #[test]
-    fn names_ballots_and_former_members() {
+    fn names_ballots_changes_and_former_members() {
         assert_eq!(format().dot(Dot { actor: Actor::REGISTER, counter: 1 << 40 }), "consensus:1099511627776");
+        assert_eq!(format().dot(Dot { actor: Actor::ATOMIC, counter: 1 << 40 }), "atomic:1099511627776");
         let removed = dot("n9", 1, 4);
         assert_eq!(format().dot(removed), format!("{}:4", removed.actor.node));
     }
