@@ -153,7 +153,10 @@ impl Cluster {
     /// # Errors
     /// Fails if the node is already running or a process cannot be started.
     pub(crate) fn start(&mut self, node: usize) -> Result<(), String> {
-        if self.processes[node].is_some() {
+        // A node may also have exited without the lab's help, for example after a signal from the user.
+        if let Some(child) = &mut self.processes[node]
+            && child.try_wait().map_err(|error| error.to_string())?.is_none()
+        {
             return Err(format!("{} is already running", groups::name(node)));
         }
         if self.config.storage == Storage::Redis && self.redis_servers[node].is_none() {

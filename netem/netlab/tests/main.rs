@@ -190,6 +190,20 @@ fn killed_lab_leaves_no_process_and_its_directory_is_reused() {
 }
 
 #[test]
+fn node_that_has_exited_can_be_started() {
+    if !can_create_lab() {
+        return;
+    }
+    let lab = RunningLab::new(&["2", "--links", "emulator"]);
+    let start = || netlab(lab.dir.path(), &["start", "n2"]).output().unwrap();
+    assert!(String::from_utf8_lossy(&start().stderr).contains("n2 is already running"));
+
+    let pid = std::fs::read_to_string(lab.dir.path().join("lab/n2/lock")).unwrap();
+    netlab_output(lab.dir.path(), &["exec", "n2", "kill", "-INT", pid.trim()]);
+    wait_until("the node has exited and is started again", || start().status.success());
+}
+
+#[test]
 fn address_change_under_load_fails_no_request() {
     if !can_create_lab() {
         return;
