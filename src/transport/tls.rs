@@ -527,6 +527,7 @@ impl quinn::TimeSource for WallClock {
 }
 
 /// Returns the `ring` crypto provider, which is used everywhere except in simulations.
+#[allow(deprecated, reason = "rustls 0.23.48 deprecates this provider only because it lacks post-quantum algorithms")]
 pub fn ring_provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

@@ -149,5 +149,5 @@ async fn run_cluster(
 }
 
 fn interrupted() -> anyhow::Error {
-    anyhow!("interrupted by a signal")
+    anyhow!("interrupted by a signal; the nodes were stopped")
 }
