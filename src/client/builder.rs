@@ -24,6 +24,9 @@ use crate::table::Location;
 use crate::typed::UpdateQueues;
 use crate::{Client, ClientError, Hedging, Inner, members};
 
+/// The largest UDP payload in a jumbo frame. A node accepts no more than its `net.mtu_max`, so that setting decides.
+const MTU_UPPER_BOUND: u16 = 8_952;
+
 /// The default operation timeout.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -66,7 +69,7 @@ impl ClientBuilder {
             duplicate_packets: true,
             hedging: Some(Hedging::default()),
             links: LinkSettings::default(),
-            transport: TransportSettings::default(),
+            transport: TransportSettings { mtu_upper_bound: MTU_UPPER_BOUND, ..TransportSettings::default() },
             external: None,
         }
     }

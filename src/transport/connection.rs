@@ -31,6 +31,7 @@ use crate::established::Established;
 use crate::frame::{FrameError, FrameReader, Placement, RequestHead, Status};
 use crate::keepalive::{Monitored, Silence, Wakeup};
 use crate::lane::{Lane, WriteFailed};
+use crate::nagle::Nagle;
 use crate::peer::Peer;
 use crate::pending::{Pending, ReplyOutcome, Ticket};
 use crate::transfer::{TransferDeadline, TransferTime};
@@ -90,6 +91,7 @@ pub(crate) struct ConnectionShared {
     quic: quinn::Connection,
     peer: Arc<Peer>,
     pending: Pending,
+    nagle: Nagle,
     bulk_window: Semaphore,
     /// The permits for transfers that continue after their deadline.
     extensions: Semaphore,
@@ -137,6 +139,7 @@ impl Connection {
             quic: quic.clone(),
             peer: peer.clone(),
             pending: Pending::new(*started),
+            nagle: Nagle::default(),
             bulk_window: Semaphore::new(limits::FRAME_MAX),
             extensions: Semaphore::new(limits::TRANSFERS_EXTENDED_MAX),
             partial_replies: Mutex::default(),
@@ -447,10 +450,17 @@ impl Connection {
 
             let writer = shared.clone();
             let writer_lane = lane.clone();
+            // A node batches its requests before they reach the lane, and several lanes are meant to keep requests apart.
+            let uses_nagle = !shared.peer.is_duplex() && (self.0.auto_lanes || self.0.lanes.len() == 1);
             self.0.env.spawn("net/lane-writer", async move {
+                let pause = || async {
+                    if uses_nagle {
+                        writer.nagle.wait(&writer_lane, &writer.pending, || writer.peer.has_queueing_delay()).await;
+                    }
+                };
                 // The write timeout is long because a busy peer may stop reading for a while. Requests have their own
                 // deadlines, and QUIC reports when the peer is gone.
-                match writer_lane.write(send, &writer.peer, limits::DEADLINE_MAX).await {
+                match writer_lane.write(send, &writer.peer, limits::DEADLINE_MAX, pause).await {
                     Ok(()) => {}
                     // The peer has stopped reading, but still answers the requests that it has read.
                     Err(WriteFailed::Stream(WriteError::Stopped(_))) => writer.drain().await,
@@ -711,6 +721,7 @@ impl ConnectionShared {
         self.answered.store(true, Ordering::Relaxed);
         self.counters.frames_received.count(replies.len());
         self.counters.replies_late.count(self.pending.complete(replies));
+        self.nagle.on_replies();
     }
 
     /// Reads a reply that was too large for a lane from its unidirectional stream. If the caller stops waiting, the stream

@@ -15,6 +15,9 @@ use crate::counters::NetCounters;
 use crate::limits;
 use crate::peer::Peer;
 
+/// The size from which a batch gains nothing by growing, so that the next one follows without a pause.
+const PAUSED_BATCH_MAX: usize = 64 * 1024;
+
 /// The lane is closed and accepts no more frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct LaneClosed;
@@ -114,6 +117,11 @@ impl Lane {
         Ok(Ok(result))
     }
 
+    /// Returns the number of frames that wait for the next batch.
+    pub(crate) fn queued_frames(&self) -> usize {
+        self.lock().frames
+    }
+
     /// Rejects further frames. Frames that are already buffered are still sent.
     pub(crate) fn close(&self) {
         self.lock().closed = true;
@@ -141,14 +149,15 @@ impl Lane {
     }
 
     /// Writes batches to the stream until the lane is closed and drained, then waits up to `write_timeout` for the peer
-    /// to acknowledge all data.
-    pub(crate) async fn write(
+    /// to acknowledge all data. The future that `pause` returns after a batch delays the next one.
+    pub(crate) async fn write<F: Future<Output = ()>>(
         &self,
         mut stream: SendStream,
         peer: &Peer,
         write_timeout: Duration,
+        pause: impl Fn() -> F,
     ) -> Result<(), WriteFailed> {
-        let result = self.write_batches(&mut stream, peer, write_timeout).await;
+        let result = self.write_batches(&mut stream, peer, write_timeout, pause).await;
         if result.is_err() {
             self.close();
             return result;
@@ -161,11 +170,12 @@ impl Lane {
         Ok(())
     }
 
-    async fn write_batches(
+    async fn write_batches<F: Future<Output = ()>>(
         &self,
         stream: &mut SendStream,
         peer: &Peer,
         write_timeout: Duration,
+        pause: impl Fn() -> F,
     ) -> Result<(), WriteFailed> {
         let mut is_busy = false;
         while let Some((batch, frames)) = self.take_batch() {
@@ -183,7 +193,11 @@ impl Lane {
             peer.update_loss();
             self.counters.batches_sent.increment();
             self.counters.bytes_sent.count(batch.len());
+            let is_small = batch.len() < PAUSED_BATCH_MAX;
             write_chunk(stream, batch, write_timeout).await?;
+            if is_small {
+                pause().await;
+            }
         }
         Ok(())
     }

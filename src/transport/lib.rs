@@ -60,6 +60,7 @@ mod frame;
 mod keepalive;
 mod lane;
 mod loss;
+mod nagle;
 #[doc(hidden)]
 pub mod pem;
 mod pending;

@@ -284,6 +284,12 @@ impl Link {
         }
     }
 
+    /// Returns whether the state is [`LinkState::Up`].
+    #[doc(hidden)]
+    pub fn is_up(&self) -> bool {
+        self.0.core.phase.is_up.load(Ordering::Acquire)
+    }
+
     /// Returns whether the link is up and the peer has answered a request on the current connection. An answer proves
     /// that the peer accepts this process's certificate.
     pub fn is_accepted(&self) -> bool {
@@ -300,6 +306,15 @@ impl Link {
         match &*self.0.core.phase.lock() {
             Phase::Up(connection) => Some(connection.peer().rtt()),
             _ => None,
+        }
+    }
+
+    /// Returns whether the link is up, and its packets wait for a core at either end.
+    #[doc(hidden)]
+    pub fn has_queueing_delay(&self) -> bool {
+        match &*self.0.core.phase.lock() {
+            Phase::Up(connection) => connection.peer().has_queueing_delay(),
+            _ => false,
         }
     }
 
@@ -425,6 +440,8 @@ impl Link {
 #[derive(Default)]
 struct PhaseCell {
     phase: Mutex<Phase>,
+    /// Whether `phase` is `Up`. Every request checks that for each replica.
+    is_up: AtomicBool,
     changed: Notify,
 }
 
@@ -434,7 +451,10 @@ impl PhaseCell {
     }
 
     fn set(&self, phase: Phase) {
-        *self.lock() = phase;
+        let mut current = self.lock();
+        self.is_up.store(matches!(phase, Phase::Up(_)), Ordering::Release);
+        *current = phase;
+        drop(current);
         self.changed.notify_waiters();
     }
 

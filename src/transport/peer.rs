@@ -13,6 +13,12 @@ use crate::tls::FIRST_PROTOCOL;
 use crate::trust::{Distrust, Verdict};
 use crate::{error, identity, tls};
 
+/// The excess of the round-trip time over its minimum from which packets count as waiting in a queue. Waking a thread on an
+/// idle core takes a few tens of microseconds.
+const QUEUEING_DELAY_MIN: Duration = Duration::from_micros(200);
+/// The longest minimum round-trip time at which such a queue is attributed to the processes instead of the network.
+const SHORT_RTT_MAX: Duration = Duration::from_millis(1);
+
 /// Identifies a connection among the open connections of one process. The ordering is arbitrary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConnectionNumber(pub usize);
@@ -108,6 +114,13 @@ impl Peer {
     /// Returns QUIC's estimate of the round-trip time.
     pub fn rtt(&self) -> Duration {
         self.quic.rtt()
+    }
+
+    /// Checks whether the packets on a short path spend most of their round trip in queues, as they do while either process
+    /// waits for a core.
+    pub(crate) fn has_queueing_delay(&self) -> bool {
+        let min_rtt = self.quic.min_rtt();
+        min_rtt <= SHORT_RTT_MAX && self.rtt().saturating_sub(min_rtt) >= min_rtt.max(QUEUEING_DELAY_MIN)
     }
 
     /// Returns connection and path statistics, such as lost packets, congestion events, bytes and the current MTU.

@@ -3,6 +3,7 @@
 //! Dropping a request removes its entry. When the connection ends, all pending requests fail immediately.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
@@ -116,6 +117,14 @@ impl Pending {
     /// Checks whether the caller of a request still waits for its reply.
     pub(crate) fn contains(&self, id: u64) -> bool {
         self.lock().replies.contains_key(&id)
+    }
+
+    /// Checks whether at least `count` of the pending requests are younger than `age_max`.
+    pub(crate) fn has_recent(&self, count: usize, age_max: Duration) -> bool {
+        let state = self.lock();
+        // IDs are ordered by time, except when their timestamps wrap around.
+        let oldest = state.replies.keys().nth_back(count.saturating_sub(1));
+        oldest.is_some_and(|id| transit::age(*id, state.started) < age_max)
     }
 
     /// Returns the number of pending requests.

@@ -166,7 +166,8 @@ impl<H: Handler> Serving<H> {
                 let serving = self.clone();
                 let writer_lane = lane.clone();
                 self.env.spawn("net/reply-writer", async move {
-                    if let Err(error) = writer_lane.write(send, &serving.peer, serving.write_timeout).await {
+                    let no_pause = || std::future::ready(());
+                    if let Err(error) = writer_lane.write(send, &serving.peer, serving.write_timeout, no_pause).await {
                         serving.fail(CloseCode::SlowReader, &error.to_string());
                     }
                 });

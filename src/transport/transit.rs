@@ -46,6 +46,12 @@ pub(crate) fn request_id(sequence: u32, started: Instant) -> u64 {
     (u64::from(wrapping_ms(started.elapsed()).max(1)) << TIME_BITS) | u64::from(sequence)
 }
 
+/// Returns the time since [`request_id`] has returned this ID.
+pub(crate) fn age(id: u64, started: Instant) -> Duration {
+    let sent_ms = u32::try_from(id >> TIME_BITS).unwrap_or(u32::MAX);
+    Duration::from_millis(wrapping_ms(started.elapsed()).max(1).wrapping_sub(sent_ms).into())
+}
+
 /// Returns whether an exchange completed too quickly to include a retransmission. The exchange is either a handshake or
 /// a request with its response. A retransmission would have added at least one round trip to `elapsed`.
 pub(crate) fn is_prompt(elapsed: Duration, round_trip: Duration) -> bool {

@@ -1,0 +1,116 @@
+//! Nagle's algorithm (RFC 896) for the requests of a client.
+//!
+//! Each packet costs both ends a system call, a wakeup and cold CPU caches. While a busy node has many requests of a client
+//! to answer, further requests therefore wait in the lane, and then share a packet. The node handles them as one batch.
+//!
+//! Waiting pays only if the requests would otherwise wait for a core. QUIC's round-trip time shows that: it includes the time
+//! for which packets wait for either process, but not the time that a request spends on a disk or at other nodes.
+
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use crate::lane::Lane;
+use crate::pending::Pending;
+
+/// The number of unanswered requests from which further ones wait.
+const BUSY_REQUESTS: usize = 8;
+/// The age from which an unanswered request no longer counts. It is a long poll, or waits for something other than a core.
+const REQUEST_AGE_MAX: Duration = Duration::from_millis(50);
+/// The longest wait. The timer rounds it up to the next millisecond.
+const DELAY_MAX: Duration = Duration::from_millis(4);
+
+/// Holds back the requests of one lane.
+#[derive(Default)]
+pub(crate) struct Nagle {
+    replied: Notify,
+}
+
+impl Nagle {
+    /// Records that replies have arrived.
+    pub(crate) fn on_replies(&self) {
+        self.replied.notify_waiters();
+    }
+
+    /// Waits until the lane may write its next batch.
+    pub(crate) async fn wait(&self, lane: &Lane, pending: &Pending, has_queueing_delay: impl FnOnce() -> bool) {
+        // The requests that are still in the lane are pending too.
+        let is_busy = || pending.has_recent(BUSY_REQUESTS + lane.queued_frames(), REQUEST_AGE_MAX);
+        if !is_busy() || !has_queueing_delay() {
+            return;
+        }
+
+        let answered = async {
+            loop {
+                let replied = self.replied.notified();
+                if !is_busy() {
+                    break;
+                }
+                replied.await;
+            }
+            // Many of the callers that have just got their replies are about to send their next requests.
+            tokio::task::yield_now().await;
+        };
+        drop(timeout(DELAY_MAX, answered).await);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use bytes::Bytes;
+    use futures_util::FutureExt;
+    use tokio::time::{Instant, advance};
+
+    use super::*;
+    use crate::frame::Status;
+    use crate::pending::Ticket;
+
+    fn register(pending: &Pending, count: usize) -> Vec<Ticket<'_>> {
+        (0..count).map(|_| pending.register().unwrap()).collect()
+    }
+
+    fn waits(lane: &Lane, pending: &Pending, has_queueing_delay: bool) -> bool {
+        Nagle::default().wait(lane, pending, || has_queueing_delay).now_or_never().is_none()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_busy_connection_with_a_queueing_delay_waits() {
+        let (lane, pending) = (Lane::new(Arc::default()), Pending::new(Instant::now()));
+        let _first = register(&pending, BUSY_REQUESTS - 1);
+        assert!(!waits(&lane, &pending, true));
+
+        let _last = register(&pending, 1);
+        assert!(waits(&lane, &pending, true));
+        assert!(!waits(&lane, &pending, false));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unsent_requests_and_long_polls_do_not_count() {
+        let (lane, pending) = (Lane::new(Arc::default()), Pending::new(Instant::now()));
+        let _tickets = register(&pending, BUSY_REQUESTS);
+        lane.push(|buffer| buffer.extend_from_slice(b"request")).await.unwrap();
+        assert!(!waits(&lane, &pending, true));
+
+        advance(2 * REQUEST_AGE_MAX).await;
+        assert!(!waits(&Lane::new(Arc::default()), &pending, true));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn wait_ends_with_a_reply_or_after_the_maximum_delay() {
+        let (nagle, lane, pending) = (Nagle::default(), Lane::new(Arc::default()), Pending::new(Instant::now()));
+        let tickets = register(&pending, BUSY_REQUESTS);
+        let started = Instant::now();
+        nagle.wait(&lane, &pending, || true).await;
+        assert_eq!(started.elapsed(), DELAY_MAX);
+
+        let reply = async {
+            pending.complete(&mut vec![(tickets[0].id, Status::Done, Bytes::new())]);
+            nagle.on_replies();
+        };
+        tokio::join!(biased; nagle.wait(&lane, &pending, || true), reply);
+        assert_eq!(started.elapsed(), DELAY_MAX);
+    }
+}
