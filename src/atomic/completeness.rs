@@ -211,7 +211,7 @@ impl Completeness {
         let view = coordinator.view();
         let Some(policy) = view.policy(&self.namespace) else { return };
         let owners = self.owners(&view);
-        let majority = consensus::majority(&view, &self.namespace, policy, owners)[0];
+        let majority = consensus::majority(&view, policy, owners)[0];
         let mut peers = owners.read.to_vec();
         peers.retain(|node| {
             let peer = coordinator.peer(*node);

@@ -86,7 +86,7 @@ impl SpaceMonitor {
     pub(super) async fn check(&mut self, base: &Arc<Coordinator>, place: &Place, view: &ClusterView) -> Space {
         let Ok(policy) = policy(view, &place.namespace) else { return Space::Available };
         let owners = place.owners(view);
-        let majority = consensus::majority(view, &place.namespace, policy, owners);
+        let majority = consensus::majority(view, policy, owners);
         // An owner that is down has no space to offer. If a majority is down, the batch fails for that reason instead.
         let is_up = |node: &NodeId| *node == base.id || !base.peer(*node).state().has_failed();
         let can_commit = has_quorums(owners, majority, is_up);

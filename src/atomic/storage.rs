@@ -159,7 +159,7 @@ impl Storage {
 
     fn majority(&self) -> Result<[Quorum; 2], ServeError> {
         let Self { place, view, .. } = self;
-        Ok(consensus::majority(view, &place.namespace, policy(view, &place.namespace)?, place.owners(view)))
+        Ok(consensus::majority(view, policy(view, &place.namespace)?, place.owners(view)))
     }
 
     /// Checks whether guesses from the disk would save time, given the duration of the batch's latest read. Without them,
@@ -182,9 +182,10 @@ impl Storage {
         let Self { coordinator, place, view, .. } = self;
         let location = &place.register;
         let needed = self.majority()?[0];
-        let level = ReadLevel::strongest(coordinator, view, &place.namespace, location.position, needed, true)?;
         let ring = ring(view, &place.namespace)?;
         let policy = policy(view, &place.namespace)?;
+        let owners = Owners::at(view, &place.namespace, location.position);
+        let level = ReadLevel::strongest(coordinator, view, policy, owners, needed, true);
         let state = get::read_as_leader(coordinator, ring, policy, &location.storage_key, level, self.scope.borrow());
         let state = state.await.map_err(unapplied)?;
         let mut read = get::to_get_result(ConflictPolicy::LastWriteWins, location.position, &state, 0);

@@ -1,5 +1,7 @@
 //! The command table: each command's name, arity, key positions, function and properties.
 
+use std::sync::LazyLock;
+
 use bytes::Bytes;
 use dynamomini_model::collection::ValueKind::{Hash, List, Set, SortedSet};
 use dynamomini_wire::pubsub::ChannelKind;
@@ -24,9 +26,6 @@ use crate::types::{
 use crate::update::{OnKeys, ParsePut, ParseUpdate, Read, ReadAll, Store};
 use crate::{events, subcommands};
 
-/// The maximum length of a command name.
-const NAME_MAX: usize = 24;
-
 const NO_KEYS: KeyPositions = (0, 0, 0);
 const ONE_KEY: KeyPositions = (1, 1, 1);
 
@@ -37,12 +36,19 @@ pub(super) const UNSUPPORTED: CommandError = CommandError::from_static(
 
 /// Looks up a command by name, ignoring case.
 pub fn find(name: &[u8]) -> Option<&'static Command> {
-    let mut lower = [0; NAME_MAX];
-    let lower = lower.get_mut(..name.len())?;
-    lower.copy_from_slice(name);
-    lower.make_ascii_lowercase();
-    let index = COMMANDS.binary_search_by(|command| command.name.as_bytes().cmp(lower));
-    index.ok().map(|index| &COMMANDS[index])
+    // Searching the table itself would miss the CPU cache twice in each step.
+    static PREFIXES: LazyLock<Vec<u64>> =
+        LazyLock::new(|| COMMANDS.iter().map(|command| prefix(command.name.as_bytes())).collect());
+
+    let wanted = prefix(name);
+    let first = PREFIXES.partition_point(|prefix| *prefix < wanted);
+    let mut candidates = COMMANDS[first..].iter().zip(&PREFIXES[first..]).take_while(|(_, prefix)| **prefix == wanted);
+    candidates.find(|(command, _)| is(name, command.name)).map(|(command, _)| command)
+}
+
+/// Returns the first bytes of a name in lowercase, as a number that sorts like the name.
+fn prefix(name: &[u8]) -> u64 {
+    u64::from_be_bytes(std::array::from_fn(|index| name.get(index).map_or(0, u8::to_ascii_lowercase)))
 }
 
 /// Looks up a command that a listener has sent, and checks its arity.

@@ -54,6 +54,10 @@ branches! {
     ProposalWithoutValues,
     /// An owner failed to vote on such a header, and was sent the whole proposal.
     ProposalValuesResent,
+    /// A proposal was sent as a delta against its base.
+    ProposalAsDelta,
+    /// An owner failed to vote on such a delta, and was sent the whole proposal.
+    DeltaReplaced,
     /// The owners' request history showed that a write had already been applied.
     DuplicateInHistory,
     /// An owner failed to complete a request that was forwarded to it.

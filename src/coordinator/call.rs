@@ -4,8 +4,8 @@ use dynamomini_gossip::members::peers::PeerError;
 use dynamomini_model::types::NodeId;
 use dynamomini_model::version::{Context, Siblings};
 use dynamomini_replica::fetch::{FetchOptions, FetchedRecord};
-use dynamomini_replica::voting::LocalRecord;
-use dynamomini_replica::{Mint, MintProgress, MintReply, Proposal};
+use dynamomini_replica::voting::StoredBase;
+use dynamomini_replica::{Mint, MintProgress, MintReply};
 use dynamomini_storage::StorageKey;
 use dynamomini_wire::consensus::{Accept, Applied, Prepare, Prepared, Vote};
 use dynamomini_wire::error::ServeError;
@@ -37,14 +37,11 @@ pub(crate) enum PeerCall {
 }
 
 /// A call to the local replica.
-#[expect(clippy::large_enum_variant, reason = "boxing the record would add an allocation to every write")]
 pub(crate) enum LocalCall {
     /// Answered by [`Response::Fetched`]. With `small_only`, the response can also be [`Response::LargeRecord`].
     Fetch { key: StorageKey, options: FetchOptions, small_only: bool, deadline: Instant },
     /// Reads the record on which a proposal builds. Answered by [`Response::Base`].
     ReadBase { key: StorageKey, header_only: bool },
-    /// Answered by [`Response::Voted`].
-    Vote(Proposal),
     /// Assigns a dot to a new version and stores it. The write loop answers through the reply.
     Mint(Box<Mint>, MintReply),
     /// Runs a step that ordinary requests do not need, such as storing a hint.
@@ -59,7 +56,8 @@ pub(crate) enum Push {
     Awaited,
 }
 
-/// The result of a call, or a report from another operation.
+/// The result of a call, or a report from another operation. Each response is moved several times, so none holds a
+/// decoded record inline.
 pub(crate) enum Response {
     Fetched(Result<FetchedRecord, PeerError>),
     /// The size of a record that the caller has not reserved memory for.
@@ -76,7 +74,7 @@ pub(crate) enum Response {
     Probed {
         is_alive: bool,
     },
-    Base(Result<LocalRecord, ServeError>),
+    Base(Result<StoredBase, ServeError>),
     Minted(MintProgress),
     /// The result of an operation that was submitted to [consensus](super::consensus).
     Applied(Result<Applied, ServeError>),
@@ -90,7 +88,7 @@ pub(crate) enum Response {
     /// The responses of owners in another site, as collected by a [delivery](super::relay).
     Receipts(Vec<(NodeId, Result<Receipt, PeerError>)>),
     /// The state behind the header in an owner's promise, or `None` if that owner has replaced the values since.
-    Pulled(NodeId, Result<Option<Siblings>, PeerError>),
+    Pulled(NodeId, Result<Option<Box<Siblings>>, PeerError>),
     /// The result of sending the base of a round to an owner.
     Pushed(NodeId, Result<Push, PeerError>),
     /// A deferred step has finished.

@@ -8,11 +8,13 @@ use std::future::{Future, poll_fn};
 use std::sync::Arc;
 use std::task::Poll;
 
+use dynamomini_model::types::NodeId;
 use futures_util::future::FusedFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use tokio::time::{Instant, sleep_until};
 
+use crate::demand::Class;
 use crate::inbox::Inbox;
 use crate::local::LocalCalls;
 use crate::machine::{Input, Machine};
@@ -85,7 +87,7 @@ async fn drive(shared: &Arc<Shared>, inbox: &Inbox<Input>, mut machine: Machine)
         // 3. Run the machine. Records that are in memory are read at once, so their responses continue this turn.
         loop {
             machine.handle(shared, inputs.drain(..), Instant::now());
-            local.start(shared, &mut machine.output().local, &mut inputs);
+            local.start(shared, machine.output(), &mut inputs);
             if inputs.is_empty() {
                 break;
             }
@@ -94,7 +96,7 @@ async fn drive(shared: &Arc<Shared>, inbox: &Inbox<Input>, mut machine: Machine)
         // 4. Send one message per peer and kind of call.
         let now = Instant::now();
         machine.output().peers.drain(..).for_each(|outgoing| outbox.push(&shared.peers, outgoing, now));
-        for message in outbox.take_due(now, shared.env.is_cpu_bound()) {
+        for message in outbox.take_due(now, |node, class| is_busy(shared, node, class)) {
             messages.push(message.send(&shared.peers));
         }
     }
@@ -113,4 +115,13 @@ async fn yield_once() {
         Poll::Pending
     })
     .await;
+}
+
+/// Checks whether calls of this class wait for a core, either on this node or on the peer.
+fn is_busy(shared: &Shared, node: NodeId, class: Class) -> bool {
+    match class {
+        Class::Writes => shared.env.is_cpu_bound(),
+        // Only writes measure whether this node is CPU-bound.
+        Class::Digests => shared.peer(node).has_queueing_delay(),
+    }
 }

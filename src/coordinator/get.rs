@@ -4,19 +4,21 @@
 use std::sync::Arc;
 
 use dynamomini_common::limits;
+use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::record::PartialState;
-use dynamomini_model::types::{ConflictPolicy, Namespace, NamespacePolicy};
+use dynamomini_model::types::{ConflictPolicy, Copies, NamespacePolicy};
 use dynamomini_model::version::{Siblings, Version, request_ids};
 use dynamomini_placement::quorum::Quorum;
 use dynamomini_placement::ring::Ring;
 use dynamomini_placement::view::ClusterView;
-use dynamomini_replica::locator::KeyLocation;
+use dynamomini_replica::locator::{KeyLocation, Owners};
 use dynamomini_replica::stopped_midway;
 use dynamomini_storage::StorageKey;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::rpc;
 use dynamomini_wire::rpc::{GetRequest, KeyContext, KeyRead, SiblingInfo, Verb};
+use dynamomini_wire::sync::TreeId;
 use futures_util::stream::{FuturesUnordered, Stream};
 use futures_util::{StreamExt, stream};
 use tokio::sync::oneshot;
@@ -27,7 +29,7 @@ use crate::expiry::ExpiredRead;
 use crate::read::Read;
 use crate::read_level::{ReadLevel, ReadMode, Replicas};
 use crate::scope::{OwnedScope, RequestScope, Respond, StageTimings};
-use crate::{ClientKind, keyspace, policy, quorum, ring};
+use crate::{ClientKind, keyspace, level, policy, quorum_in, ring_of};
 
 /// The number of a request's keys that are read concurrently.
 const CONCURRENCY: usize = 16;
@@ -67,12 +69,12 @@ pub fn get(
 struct Get {
     coordinator: Arc<Coordinator>,
     view: Arc<ClusterView>,
-    namespace: Namespace,
+    keyspace: Keyspace,
+    copies: Copies,
+    policy: NamespacePolicy,
     needed: Quorum,
     is_strict: bool,
     client_kind: ClientKind,
-    conflict: ConflictPolicy,
-    is_sloppy: bool,
     headers_only: bool,
 }
 
@@ -89,56 +91,44 @@ impl Get {
         }
 
         let view = coordinator.view();
-        let &NamespacePolicy { conflict, sloppy, .. } = policy(&view, &namespace)?;
-        let needed = quorum(&view, &namespace, Verb::Read, r)?;
+        let policy = policy(&view, &namespace)?.clone();
+        let keyspace = keyspace(&view, &namespace)?.clone();
+        let copies = view.copies(&namespace).unwrap_or(Copies::settled(policy.n));
+        let needed = quorum_in(&view, ring_of(&view, copies)?, Verb::Read, level(&policy, Verb::Read, r))?;
         coordinator.meters.gets.count(keys.len());
-        let (coordinator, is_sloppy) = (coordinator.clone(), sloppy && !strict);
-        Ok((
-            Self {
-                coordinator,
-                view,
-                namespace,
-                needed,
-                is_strict: strict,
-                client_kind,
-                conflict,
-                is_sloppy,
-                headers_only,
-            },
-            keys,
-        ))
+        let coordinator = coordinator.clone();
+        let get =
+            Self { coordinator, view, keyspace, copies, policy, needed, is_strict: strict, client_kind, headers_only };
+        Ok((get, keys))
     }
 
     /// Starts the read of one key.
     fn start(self, key: &[u8], scope: OwnedScope, respond: impl Respond<KeyRead>) {
-        let (coordinator, view) = (self.coordinator.clone(), self.view.clone());
-        let plan = || {
-            rpc::check_key(key)?;
-            let location = coordinator.locator.locate(keyspace(&view, &self.namespace)?, key);
-            let level = match self.is_strict || self.client_kind == ClientKind::SingleValue {
-                true => self.strongest_level(&location)?,
-                false => ReadLevel { needed: self.needed, mode: ReadMode::Plain },
-            };
-            let (ring, policy) = (ring(&view, &self.namespace)?, policy(&view, &self.namespace)?);
-            Ok((Replicas { ring, policy, partition: ring.partitions().of(location.position) }, location, level))
+        let (coordinator, view, policy) = (self.coordinator.clone(), self.view.clone(), self.policy.clone());
+        let ring = match rpc::check_key(key).and_then(|()| ring_of(&view, self.copies)) {
+            Ok(ring) => ring,
+            Err(error) => return respond(Err(error), &scope),
         };
-        match plan() {
-            Ok((replicas, location, level)) => {
-                let key = location.storage_key.clone();
-                let header_only = self.headers_only;
-                let finish = move |found, scope: &OwnedScope| match found {
-                    Ok(found) => self.finish(location, found, scope, respond),
-                    Err(error) => respond(Err(error), scope),
-                };
-                start_read(&coordinator, replicas, key, level, header_only, scope, finish);
-            }
-            Err(error) => respond(Err(error), &scope),
-        }
+        let location = coordinator.locator.locate(&self.keyspace, key);
+        let replicas = Replicas { ring, policy: &policy, partition: ring.partitions().of(location.position) };
+        let level = match self.is_strict || self.client_kind == ClientKind::SingleValue {
+            true => self.strongest_level(&location),
+            false => ReadLevel { needed: self.needed, mode: ReadMode::Plain },
+        };
+
+        let key = location.storage_key.clone();
+        let header_only = self.headers_only;
+        let finish = move |found, scope: &OwnedScope| match found {
+            Ok(found) => self.finish(location, found, scope, respond),
+            Err(error) => respond(Err(error), scope),
+        };
+        start_read(&coordinator, replicas, key, level, header_only, scope, finish);
     }
 
-    fn strongest_level(&self, location: &KeyLocation) -> Result<ReadLevel, ServeError> {
-        let Self { coordinator, view, namespace, needed, is_strict, .. } = self;
-        ReadLevel::strongest(coordinator, view, namespace, location.position, *needed, *is_strict)
+    fn strongest_level(&self, location: &KeyLocation) -> ReadLevel {
+        let tree = TreeId { partition: self.view.partitions().of(location.position), copies: self.copies };
+        let owners = Owners::of(&self.view, tree);
+        ReadLevel::strongest(&self.coordinator, &self.view, &self.policy, owners, self.needed, self.is_strict)
     }
 
     /// Responds with the state that a read has found. If the value has expired, and the read is at a level that
@@ -146,15 +136,16 @@ impl Get {
     fn finish(self, location: KeyLocation, found: PartialState, scope: &OwnedScope, respond: impl Respond<KeyRead>) {
         let wall_ms = self.coordinator.env.wall_ms();
         let uses_consensus = |level: ReadLevel| matches!(level.mode, ReadMode::Linearizable | ReadMode::Joint);
-        let has_expired = found.state.has_expired(self.conflict, wall_ms);
-        if !has_expired || !self.strongest_level(&location).is_ok_and(uses_consensus) {
+        let has_expired = found.state.has_expired(self.policy.conflict, wall_ms);
+        if !has_expired || !uses_consensus(self.strongest_level(&location)) {
             return respond(Ok(self.to_result(&location, &found, wall_ms)), scope);
         }
 
         let (coordinator, scope) = (self.coordinator.clone(), scope.clone());
         let delete = async move {
-            let Self { conflict, needed, is_sloppy, .. } = self;
-            let read = ExpiredRead { location: &location, conflict, needed, is_sloppy };
+            let is_sloppy = self.policy.sloppy && !self.is_strict;
+            let read =
+                ExpiredRead { location: &location, conflict: self.policy.conflict, needed: self.needed, is_sloppy };
             let to_result =
                 |state: &Siblings, wall_ms| self.to_result(&location, &found.updated(state.clone()), wall_ms);
             respond(read.finish(&self.coordinator, found.state.clone(), scope.borrow(), to_result).await, &scope);
@@ -165,7 +156,7 @@ impl Get {
     fn to_result(&self, location: &KeyLocation, found: &PartialState, wall_ms: u64) -> KeyRead {
         let state = &found.state;
         let mut read = match self.client_kind {
-            ClientKind::Native => to_get_result(self.conflict, location.position, state, wall_ms),
+            ClientKind::Native => to_get_result(self.policy.conflict, location.position, state, wall_ms),
             // Return only the newest version, or nothing if that version has expired. Falling back to an older sibling
             // would make a replaced value visible again.
             ClientKind::SingleValue => {

@@ -98,7 +98,7 @@ impl KeyWrite {
 
     fn majority(&self) -> [Quorum; 2] {
         let settings = &self.request.settings;
-        consensus::majority(&settings.view, &self.request.header.namespace, &settings.policy, self.owners())
+        consensus::majority(&settings.view, &settings.policy, self.owners())
     }
 
     fn has_sloppy_quorum(&self) -> bool {

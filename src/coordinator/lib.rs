@@ -20,6 +20,7 @@ pub mod consensus;
 mod coordinator;
 pub mod count;
 pub mod dedup;
+mod demand;
 pub mod direct_get;
 mod driver;
 mod expiry;
@@ -63,7 +64,7 @@ use dynamomini_gossip::members::peer::Access;
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::keyspace::Keyspace;
-use dynamomini_model::types::{Consistency, Namespace, NamespacePolicy, NodeId};
+use dynamomini_model::types::{Consistency, Copies, Namespace, NamespacePolicy, NodeId};
 use dynamomini_placement::quorum::Quorum;
 use dynamomini_placement::ring::Ring;
 use dynamomini_placement::view::ClusterView;
@@ -137,7 +138,10 @@ fn unknown_namespace(view: &ClusterView, namespace: &Namespace) -> ServeError {
 
 /// Returns the ring that places the keys of a namespace.
 pub fn ring<'a>(view: &'a ClusterView, namespace: &Namespace) -> Result<&'a Ring, ServeError> {
-    let copies = view.copies(namespace).ok_or_else(|| unknown_namespace(view, namespace))?;
+    ring_of(view, view.copies(namespace).ok_or_else(|| unknown_namespace(view, namespace))?)
+}
+
+fn ring_of(view: &ClusterView, copies: Copies) -> Result<&Ring, ServeError> {
     view.ring(copies).ok_or_else(|| ServeError::Internal("a ring is missing".to_owned()))
 }
 
@@ -247,7 +251,7 @@ pub fn is_hopeless(
         !is_full && !is_missing && !cannot_vote
     };
     !has_quorums(owners, joint_quorums(needed, owners), counts)
-        || needs_consensus && !has_quorums(owners, consensus::majority(&view, namespace, policy, owners), counts)
+        || needs_consensus && !has_quorums(owners, consensus::majority(&view, policy, owners), counts)
 }
 
 /// Returns the reason why a node is not sent a write, or `None` if it is. A full store still accepts deletes.

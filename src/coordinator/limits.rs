@@ -23,6 +23,8 @@ pub const SITE_TRANSIT_BYTES_MAX: usize = 32 << 20;
 pub const DIRECT_READ_BYTES_MAX: usize = 4 << 10;
 /// Size up to which a retried proposal may go to each owner in another site instead of a relay.
 pub const DIRECT_RETRY_BYTES_MAX: usize = 4 << 10;
+/// Size from which a leader's proposal may be sent as a delta. A smaller one fits into one packet anyway.
+pub const DELTA_RECORD_BYTES_MIN: usize = 1024;
 /// Size above which an owner that lacks a record of a consensus round gets it in a transfer that outlives the round.
 pub const PROMISED_BYTES_MAX: usize = 64 * 1024;
 /// Maximum number of operations that one consensus round applies to a key.

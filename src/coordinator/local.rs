@@ -16,7 +16,7 @@ use tracing::{Instrument, Span};
 
 use crate::call::{LocalCall, Response};
 use crate::limits;
-use crate::machine::{Input, Token};
+use crate::machine::{Input, Output, Token};
 use crate::shared::Shared;
 
 /// The local calls that wait for the disk, for a server or for another thread.
@@ -25,17 +25,11 @@ pub(crate) struct LocalCalls(FuturesUnordered<BoxFuture<'static, Vec<Input>>>);
 
 impl LocalCalls {
     /// Starts calls. The responses that need no waiting are appended to `inputs`.
-    pub(crate) fn start(
-        &mut self,
-        shared: &Arc<Shared>,
-        calls: &mut Vec<(Token, LocalCall, Span)>,
-        inputs: &mut Vec<Input>,
-    ) {
-        let (node, replica) = (shared.id, &shared.replica);
+    pub(crate) fn start(&mut self, shared: &Arc<Shared>, output: &mut Output, inputs: &mut Vec<Input>) {
+        let (node, replica, calls) = (shared.id, &shared.replica, &mut output.local);
         if calls.len() > 1 {
             prefetch(replica, calls);
         }
-        let mut votes = Votes::default();
         for (token, call, span) in calls.drain(..) {
             let _entered = span.enter();
             let response = match call {
@@ -58,13 +52,6 @@ impl LocalCalls {
                     }
                 },
                 LocalCall::Run(future) => Err(future),
-                LocalCall::Vote(proposal) => {
-                    if !votes.has_space_for(&proposal, replica) {
-                        self.vote(shared, std::mem::take(&mut votes));
-                    }
-                    votes.push(token, proposal);
-                    continue;
-                }
                 LocalCall::Mint(mint, reply) => {
                     self.0.extend(replica.mint(mint, reply).map(|queueing| queueing.map(|()| Vec::new()).boxed()));
                     continue;
@@ -77,6 +64,15 @@ impl LocalCalls {
                     self.0.push(input.instrument(span.clone()).boxed());
                 }
             }
+        }
+
+        let mut votes = Votes::default();
+        let count = output.votes.len();
+        for (index, (token, proposal)) in output.votes.drain(..).enumerate() {
+            if !votes.has_space_for(&proposal, replica) {
+                self.vote(shared, std::mem::take(&mut votes));
+            }
+            votes.push(token, proposal, count - index);
         }
         self.vote(shared, votes);
     }
@@ -120,7 +116,7 @@ fn prefetch(replica: &Replica, calls: &[(Token, LocalCall, Span)]) {
                 }
             }
             LocalCall::ReadBase { key, .. } => keys.push(key),
-            LocalCall::Vote(_) | LocalCall::Mint(..) | LocalCall::Run(_) => {}
+            LocalCall::Mint(..) | LocalCall::Run(_) => {}
         }
     }
     if keys.len() > 1 {
@@ -144,7 +140,13 @@ impl Votes {
             && !matches!(replica.health(), Health::ReadOnly { .. })
     }
 
-    fn push(&mut self, token: Token, proposal: Proposal) {
+    /// Adds a proposal. `remaining` counts this proposal and those that follow it.
+    fn push(&mut self, token: Token, proposal: Proposal, remaining: usize) {
+        if self.proposals.is_empty() {
+            let capacity = remaining.min(limits::PROPOSALS_PER_MESSAGE_MAX);
+            self.tokens.reserve_exact(capacity);
+            self.proposals.reserve_exact(capacity);
+        }
         self.bytes += proposal.apply.record.len();
         self.tokens.push(token);
         self.proposals.push(proposal);

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use dynamomini_gossip::members::peers::CallOptions;
 use dynamomini_model::types::NodeId;
+use dynamomini_replica::Proposal;
 use dynamomini_wire::error::ServeError;
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
@@ -29,7 +30,6 @@ pub(crate) trait StateMachine: Send {
 }
 
 /// An input for one operation.
-#[expect(clippy::large_enum_variant, reason = "boxing the record would add an allocation to every write")]
 pub(crate) enum Event {
     Start,
     /// A node's response to a call of the operation's current phase.
@@ -75,6 +75,8 @@ pub(crate) struct Outgoing {
 pub(crate) struct Output {
     pub(crate) peers: Vec<Outgoing>,
     pub(crate) local: Vec<(Token, LocalCall, Span)>,
+    /// The proposals on which the local replica votes.
+    pub(crate) votes: Vec<(Token, Proposal)>,
 }
 
 /// The operations of one shard.
@@ -241,6 +243,12 @@ impl Step<'_> {
     pub(crate) fn call_local(&mut self, call: LocalCall) {
         let (token, span) = (self.token(), self.span.clone());
         self.shard.output.local.push((token, call, span));
+    }
+
+    /// Asks the local replica for its vote, which arrives as [`Response::Voted`].
+    pub(crate) fn vote_locally(&mut self, proposal: Proposal) {
+        let token = self.token();
+        self.shard.output.votes.push((token, proposal));
     }
 
     /// Lets the driver run a step that ordinary requests do not need. The operation receives [`Response::Finished`]

@@ -3,8 +3,7 @@
 //! A burst of calls to a peer costs one frame, one timer and one reply. If the connection spreads requests over several
 //! lanes, each call is sent separately, so that a lost packet delays few requests.
 //!
-//! On a CPU-bound node, the writes to a peer wait until that peer has answered the earlier ones, so that more of them
-//! share a message. This is Nagle's algorithm (RFC 896) with a time limit.
+//! While this node or the peer waits for a core, a message may [wait for further calls](crate::demand).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,6 +19,7 @@ use tokio::time::Instant;
 use tracing::Span;
 
 use crate::call::{PeerCall, Response};
+use crate::demand::{Class, Demand};
 use crate::limits;
 use crate::machine::{Input, Outgoing, Token};
 
@@ -30,18 +30,11 @@ const CALLS_MAX: usize = limits::PROPOSALS_PER_MESSAGE_MAX;
 /// traffic.
 const BYTES_MAX: usize = limits::LANE_FRAME_MAX / 2;
 
-/// The number of unanswered writes from which a peer counts as busy.
-const BUSY_WRITES: usize = 2;
-
-/// The longest time for which a write waits for a busy peer to respond.
-const DELAY_MAX: Duration = Duration::from_millis(5);
-
 /// The messages that have not been sent yet.
 #[derive(Default)]
 pub(crate) struct Outbox {
     messages: Vec<Message>,
-    /// The number of writes that each peer has yet to answer.
-    unanswered: BTreeMap<NodeId, usize>,
+    demands: BTreeMap<(NodeId, Class), Demand>,
 }
 
 /// The type of a message, which determines the type of its responses.
@@ -117,41 +110,51 @@ impl Outbox {
     }
 
     /// Removes the messages that must be sent now. A peer's messages keep their order, so a message can wait only if
-    /// no other message is queued for the same peer.
-    pub(crate) fn take_due(&mut self, now: Instant, is_cpu_bound: bool) -> impl Iterator<Item = Message> {
-        let Self { messages, unanswered } = self;
+    /// no other message is queued for the same peer. `is_busy` decides whether larger batches would save time.
+    pub(crate) fn take_due(
+        &mut self,
+        now: Instant,
+        is_busy: impl Fn(NodeId, Class) -> bool,
+    ) -> impl Iterator<Item = Message> {
+        let Self { messages, demands } = self;
         let may_wait = |message: &&Message| {
-            is_cpu_bound
-                && message.kind.is_write()
+            let Some(class) = message.kind.class() else { return false };
+            let demand = demands.entry((message.node, class)).or_default();
+            demand.expects_more(class, message.callers.len(), now)
                 && message.space > 0
-                && now < message.created + DELAY_MAX
-                && unanswered.get(&message.node).is_some_and(|writes| *writes >= BUSY_WRITES)
+                && now < message.due()
                 && messages.iter().filter(|other| other.node == message.node).nth(1).is_none()
+                && is_busy(message.node, class)
         };
         let waiting: SmallVec<[NodeId; 4]> = messages.iter().filter(may_wait).map(|message| message.node).collect();
-        messages.extract_if(.., move |message| !waiting.contains(&message.node)).inspect(|message| {
-            if message.kind.is_write() {
-                *unanswered.entry(message.node).or_default() += message.callers.len();
+        messages.extract_if(.., move |message| !waiting.contains(&message.node)).inspect(move |message| {
+            if let Some(class) = message.kind.class() {
+                demands.entry((message.node, class)).or_default().on_sent(message.callers.len(), now);
             }
         })
     }
 
-    /// Returns the time at which a waiting message becomes due.
+    /// Returns the time at which the next waiting message becomes due.
     pub(crate) fn next_due(&self) -> Option<Instant> {
-        self.messages.first().map(|oldest| oldest.created + DELAY_MAX)
+        self.messages.iter().map(Message::due).min()
     }
 
     /// Records that a message has its reply or has failed.
     pub(crate) fn on_answered(&mut self, answered: &Answered) {
-        if let Some(writes) = self.unanswered.get_mut(&answered.node).filter(|_| answered.kind.is_write()) {
-            *writes -= answered.callers.len();
+        if let Some(demand) = answered.kind.class().and_then(|class| self.demands.get_mut(&(answered.node, class))) {
+            demand.on_answered(answered.callers.len());
         }
     }
 }
 
 impl Kind {
-    fn is_write(self) -> bool {
-        matches!(self, Self::Stores | Self::Proposals)
+    /// Returns the class of the messages that may wait for further calls.
+    fn class(self) -> Option<Class> {
+        match self {
+            Self::Stores | Self::Proposals => Some(Class::Writes),
+            Self::Digests { .. } => Some(Class::Digests),
+            _ => None,
+        }
     }
 
     fn of(call: &PeerCall, trace: TraceId) -> Self {
@@ -206,6 +209,11 @@ fn size(call: &PeerCall) -> usize {
 }
 
 impl Message {
+    /// Returns the time by which the message must be sent.
+    fn due(&self) -> Instant {
+        self.created + self.kind.class().map_or(Duration::ZERO, Class::delay_max)
+    }
+
     fn add(&mut self, call: PeerCall, trace: TraceId) {
         match (&mut self.request, call) {
             (
@@ -361,7 +369,7 @@ mod tests {
             assert_eq!(message.request.properties().cost, message.callers.len());
             message.callers.len()
         };
-        outbox.take_due(Instant::now(), true).map(count).collect()
+        outbox.take_due(Instant::now(), |_, _| false).map(count).collect()
     }
 
     #[test]
@@ -383,7 +391,7 @@ mod tests {
         let turn = |outbox: &mut Outbox, calls: Vec<Outgoing>, now, is_cpu_bound| {
             calls.into_iter().for_each(|call| outbox.add(call, now, || CALLS_MAX));
             outbox
-                .take_due(now, is_cpu_bound)
+                .take_due(now, |_, _| is_cpu_bound)
                 .map(|message| (message.node.0, message.callers.len()))
                 .collect::<Vec<_>>()
         };
@@ -391,8 +399,9 @@ mod tests {
         assert_eq!(turn(&mut outbox, vec![write(1), write(1)], now, true), [(1, 2)]);
         assert_eq!(turn(&mut outbox, vec![write(1)], now, false), [(1, 1)]);
         assert_eq!(turn(&mut outbox, vec![write(1), write(2)], now, true), [(2, 1)]);
-        assert_eq!(outbox.next_due(), Some(now + DELAY_MAX));
-        assert_eq!(turn(&mut outbox, vec![write(1)], now + DELAY_MAX, true), [(1, 2)]);
+        let due = now + Class::Writes.delay_max();
+        assert_eq!(outbox.next_due(), Some(due));
+        assert_eq!(turn(&mut outbox, vec![write(1)], due, true), [(1, 2)]);
         // A read does not overtake a write.
         assert_eq!(turn(&mut outbox, vec![write(1)], now, true), []);
         assert_eq!(turn(&mut outbox, vec![digest(1, 1, 1, false)], now, true), [(1, 1), (1, 1)]);
@@ -401,7 +410,9 @@ mod tests {
         let caller = |_| Caller { token: Token::default(), trace: TraceId::NONE, span: Span::none(), recorded: None };
         let callers = (0..6).map(caller).collect();
         outbox.on_answered(&Answered { node: NodeId(1), kind: Kind::Stores, reply: Ok(Reply::Done), callers });
-        assert_eq!(turn(&mut outbox, Vec::new(), now, true), [(1, 1)]);
+        // Seven writes were in progress at once.
+        assert_eq!(turn(&mut outbox, (0..5).map(|_| write(1)).collect(), now, true), []);
+        assert_eq!(turn(&mut outbox, vec![write(1)], now, true), [(1, 7)]);
     }
 
     #[test]

@@ -5,17 +5,16 @@ use std::time::Duration;
 use dynamomini_gossip::members::peer::PeerState;
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::storage_health::StorageHealth;
-use dynamomini_model::types::{Namespace, NamespacePolicy, NodeId, PartitionId};
+use dynamomini_model::types::{NamespacePolicy, NodeId, PartitionId};
 use dynamomini_placement::quorum::Quorum;
 use dynamomini_placement::ring::Ring;
 use dynamomini_placement::view::ClusterView;
 use dynamomini_replica::locator::Owners;
 use dynamomini_replica::read_gate::ReadScope;
-use dynamomini_wire::error::ServeError;
 
+use crate::consensus;
 use crate::quorum::{Candidates, Role};
 use crate::shared::Shared;
-use crate::{consensus, policy};
 
 /// The consistency level of a read.
 #[derive(Debug, Clone, Copy)]
@@ -46,15 +45,12 @@ impl ReadLevel {
     pub fn strongest(
         base: &NodeHandles,
         view: &ClusterView,
-        namespace: &Namespace,
-        position: u64,
+        policy: &NamespacePolicy,
+        owners: Owners<'_>,
         needed: Quorum,
         is_strict: bool,
-    ) -> Result<Self, ServeError> {
-        let policy = policy(view, namespace)?;
-        let owners = Owners::at(view, namespace, position);
-        let has_majority =
-            || consensus::has_majority(base, owners, consensus::majority(view, namespace, policy, owners));
+    ) -> Self {
+        let has_majority = || consensus::has_majority(base, owners, consensus::majority(view, policy, owners));
         let is_linearizable =
             needed.size() > policy.n / 2 && !needed.is_local() && (is_strict || !policy.sloppy || has_majority());
         let mode = match is_linearizable {
@@ -63,7 +59,7 @@ impl ReadLevel {
             false if is_strict => ReadMode::Repairing,
             false => ReadMode::Plain,
         };
-        Ok(Self { needed, mode })
+        Self { needed, mode }
     }
 
     /// Checks whether replicas must confirm their records.

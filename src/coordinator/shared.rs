@@ -25,6 +25,7 @@ use smallvec::SmallVec;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
+use crate::consensus::acknowledged::Acknowledged;
 use crate::hedge::ReadHedge;
 use crate::limits;
 use crate::publisher::Publisher;
@@ -69,6 +70,7 @@ pub struct Shared {
     pub reply_memory: Arc<RecordMemory>,
     pub(crate) transit: Arc<Transit>,
     pub(crate) transfers: TransferLocks,
+    pub(crate) acknowledged: Acknowledged,
     /// Limits the work that continues in the background after a response.
     pub background: Arc<Semaphore>,
     /// Runs commands. The Redis listener provides it.
@@ -77,6 +79,8 @@ pub struct Shared {
     pub publisher: OnceLock<Arc<dyn Publisher>>,
     script_workers: Workers,
     contention: Vec<Contention>,
+    /// Set while any key is contended. Unlike the flag of a key, it is likely to be in the CPU cache.
+    has_contention: ExpiringFlag,
     /// The client ID and the next sequence number of the request IDs that the coordinator assigns.
     client: u64,
     sequence: AtomicU64,
@@ -100,6 +104,7 @@ impl Shared {
             reply_memory: RecordMemory::new(base.replica.headroom.clone(), READ_COPIES),
             transit: Arc::default(),
             transfers: TransferLocks::default(),
+            acknowledged: Acknowledged::default(),
             background: Arc::new(Semaphore::new(limits::BACKGROUND_MAX)),
             interpreter: OnceLock::new(),
             publisher: OnceLock::new(),
@@ -107,6 +112,7 @@ impl Shared {
             contention: std::iter::repeat_with(|| Contention { flag: ExpiringFlag::unset(), unseen: AtomicU8::new(0) })
                 .take(CONTENTION_FLAGS)
                 .collect(),
+            has_contention: ExpiringFlag::unset(),
             client: base.env.rng("proposer").next_u64(),
             sequence: AtomicU64::new(0),
             base,
@@ -162,10 +168,11 @@ impl Shared {
 
     pub fn mark_contended(&self, location: &KeyLocation) {
         self.contention(location).flag.set_for(CONTENDED_FOR);
+        self.has_contention.set_for(CONTENDED_FOR);
     }
 
     pub fn is_contended(&self, location: &KeyLocation) -> bool {
-        self.contention(location).flag.is_set()
+        self.has_contention.is_set() && self.contention(location).flag.is_set()
     }
 
     /// Records whether a conflict was with a round that this node has not seen. Returns the number of such conflicts in

@@ -10,7 +10,9 @@ use dynamomini_common::coverage::Branch;
 use dynamomini_common::{coverage, limits};
 use dynamomini_coordinator::scan::PageEnd;
 use dynamomini_coordinator::scope::{OwnedScope, RequestScope, Respond, StageTimings};
-use dynamomini_coordinator::{ClientPut, consensus, direct_get, find_duplicates, key_pages, live_page, pass_on};
+use dynamomini_coordinator::{
+    ClientKind, ClientPut, consensus, direct_get, find_duplicates, key_pages, live_page, pass_on,
+};
 use dynamomini_gossip::members::gossip;
 use dynamomini_gossip::members::peers::CallOptions;
 use dynamomini_model::hash::ClusterHash;
@@ -627,7 +629,10 @@ impl Serve {
         let span = tracing::debug_span!("coordinate_scan", limit);
         let coordinator = &self.0.coordinator;
         // The cursor of a Redis client is the number of a bucket.
-        let page_end = if caller.peer.is_none() { PageEnd::AfterBucket } else { PageEnd::AtLimit };
+        let page_end = match caller.client_kind() {
+            ClientKind::SingleValue => PageEnd::AfterBucket,
+            ClientKind::Native => PageEnd::AtLimit,
+        };
         let mut page =
             dynamomini_coordinator::scan(coordinator, scan, page_end, coordinator.env.wall_ms(), &|_| false, scope)
                 .instrument(span)

@@ -66,7 +66,10 @@ impl Quorum {
     /// site.
     pub fn of_sites(ring: &Ring, majorities: &SiteMajorities) -> Self {
         let mut quorum = Self::any(0);
-        for (positions, span) in quorum.sites.iter_mut().zip(ring.sites()).filter(|_| ring.spans_sites()) {
+        if !ring.spans_sites() {
+            return quorum;
+        }
+        for (positions, span) in quorum.sites.iter_mut().zip(ring.sites()) {
             let is_required = match majorities {
                 SiteMajorities::None => false,
                 SiteMajorities::Of(site) => *site == span.site,
@@ -141,7 +144,10 @@ impl Quorum {
 
     /// Returns whether the owners for which `counts` returns true meet the quorum.
     pub fn is_met(self, owners: &[NodeId], counts: impl Fn(&NodeId) -> bool) -> bool {
-        self.requirements(owners).all(|(needed, owners)| owners.iter().filter(|owner| counts(owner)).count() >= needed)
+        let is_met = |(needed, owners): (usize, &[NodeId])| {
+            owners.iter().filter(|owner| counts(owner)).take(needed).count() == needed
+        };
+        self.requirements(owners).all(is_met)
     }
 
     /// Returns whether adding `owner` to `counted` brings those owners closer to the quorum.
@@ -152,7 +158,9 @@ impl Quorum {
     }
 
     fn required_sites(self) -> impl Iterator<Item = Positions> {
-        self.sites.into_iter().filter(|positions| *positions != 0)
+        // Most quorums name no site, which takes one comparison to find out.
+        let candidates = if self.is_per_site() { limits::SITES_MAX } else { 0 };
+        self.sites.into_iter().take(candidates).filter(|positions| *positions != 0)
     }
 
     fn local_site(self) -> Option<Positions> {

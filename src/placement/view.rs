@@ -407,7 +407,7 @@ impl ClusterView {
         copies: Copies,
         factor_of: fn(&Layout, Copies) -> u8,
     ) -> Option<&'a Ring> {
-        if self.all_copies.contains(&copies) { rings.get(&factor_of(self.layout(), copies)) } else { None }
+        rings.get(&factor_of(self.layout(), copies)).filter(|_| self.all_copies.contains(&copies))
     }
 
     /// Returns the ring that serves the reads of a namespace, or `None` if the namespace is unknown.

@@ -85,7 +85,7 @@ impl Replica {
         let header = if options.header_only { self.engine.get_header(key) } else { None };
         let stored = match header.filter(|header| options.is_satisfied_by(header)) {
             Some(header) => header,
-            None => self.engine.get_cached(std::slice::from_ref(key))?.pop()?,
+            None => self.engine.get_one_cached(key)?,
         };
         if options.needs_verification() && !stored.is_checked && stored.value.is_some() {
             return None;

@@ -15,6 +15,7 @@ pub(crate) mod batch;
 mod commit;
 pub(crate) mod dedup;
 mod dedup_store;
+pub mod delta;
 mod divide;
 mod dropped;
 mod errors;

@@ -19,6 +19,8 @@ pub const CHANGES_MAX: usize = 256;
 
 /// Size above which consensus takes an extra step to avoid sending a record's values to a node that has them.
 pub const RESENT_BYTES_MAX: usize = 16 * 1024;
+/// Size of a record's values up to which a proposal can be sent as a delta.
+pub const DELTA_VALUE_BYTES_MAX: usize = 256 * 1024;
 /// Maximum number of open Paxos promises on one node. Beyond this, the node discards all promises, just as it does when
 /// it restarts.
 pub const PROMISES_MAX: usize = 64 * 1024;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use dynamomini_common::env::millis;
 use dynamomini_common::knobs::Knob;
 use dynamomini_model::record;
-use dynamomini_model::types::{Bucket, Epoch, PartitionId, TraceId};
+use dynamomini_model::types::{Bucket, PartitionId, TraceId};
 use dynamomini_model::version::{Ballot, Siblings};
 use dynamomini_storage::{StorageKey, StoredValue};
 use dynamomini_wire::blob::Blob;
@@ -23,7 +23,13 @@ use crate::locator::key_ref;
 use crate::op::{Op, PrepareVote, Proposal};
 use crate::read_gate::ReadScope;
 use crate::stored::decode_one;
-use crate::{Apply, Replica, limits, storage_error};
+use crate::{Apply, Replica, delta, limits, storage_error};
+
+/// A [`LocalRecord`] that has been read, but not decoded yet.
+pub struct StoredBase {
+    ticket: Ticket,
+    stored: StoredValue,
+}
 
 /// This replica's record of a key, as read by the proposer on the same node.
 pub struct LocalRecord {
@@ -53,7 +59,7 @@ impl Replica {
     }
 
     /// Reads a record for a proposal. If `header_only` is set, the engine may leave out the values.
-    pub async fn read_base(&self, key: &StorageKey, header_only: bool) -> Result<LocalRecord, ServeError> {
+    pub async fn read_base(&self, key: &StorageKey, header_only: bool) -> Result<StoredBase, ServeError> {
         self.gate.check_may_vote(&self.trees, key)?;
         let epoch = self.check_readable(ReadScope::Key(&key.key))?;
         let ticket = self.acceptor.ticket(key);
@@ -65,25 +71,21 @@ impl Replica {
             let read = self.engine.get_for_update(std::slice::from_ref(key), |_| header_only).await;
             read.map_err(|error| storage_error(&error))?.0.pop()
         };
-        self.decode_base(key, stored.unwrap_or_default(), epoch, ticket)
+        self.check_still_readable(ReadScope::Key(&key.key), epoch)?;
+        Ok(StoredBase { ticket, stored: stored.unwrap_or_default() })
     }
 
     /// Like [`Self::read_base`], but returns `None` if the read would have to wait.
-    pub fn read_cached_base(&self, key: &StorageKey, header_only: bool) -> Option<Result<LocalRecord, ServeError>> {
+    pub fn read_cached_base(&self, key: &StorageKey, header_only: bool) -> Option<Result<StoredBase, ServeError>> {
         self.gate.check_may_vote(&self.trees, key).ok()?;
         let (epoch, ticket) = (self.epoch(), self.acceptor.ticket(key));
-        Some(self.decode_base(key, self.engine.get_cached_for_update(key, header_only)?, epoch, ticket))
+        let stored = self.engine.get_cached_for_update(key, header_only)?;
+        Some(self.check_still_readable(ReadScope::Key(&key.key), epoch).map(|()| StoredBase { ticket, stored }))
     }
 
-    fn decode_base(
-        &self,
-        key: &StorageKey,
-        stored: StoredValue,
-        epoch: Epoch,
-        ticket: Ticket,
-    ) -> Result<LocalRecord, ServeError> {
-        self.check_still_readable(ReadScope::Key(&key.key), epoch)?;
-
+    /// Decodes the result of [`Self::read_base`].
+    pub fn decode_base(&self, key: &StorageKey, base: StoredBase) -> Result<LocalRecord, ServeError> {
+        let StoredBase { ticket, stored } = base;
         let state = match &stored.value {
             None => Ok(Siblings::new()),
             Some(header) if stored.is_header => record::decode_header(header),
@@ -168,9 +170,13 @@ impl Replica {
         for (index, (_, accept)) in accepts.into_iter().enumerate() {
             let storage_key = self.locator.storage_key_of(accept.key)?;
             let mut encoded = accept.record.0;
-            if record::is_header_only(&encoded) {
-                match Box::pin(self.complete_header(&storage_key, &encoded, deadline)).await {
-                    Ok(complete) => encoded = complete,
+            let mut decoded = record::decode(self.locator.hash(), &storage_key.key, &encoded);
+            if decoded.is_err() && record::is_header_only(&encoded) {
+                match Box::pin(self.complete_header(&storage_key, &encoded, accept.delta, deadline)).await {
+                    Ok(complete) => {
+                        decoded = record::decode_checked(&complete);
+                        encoded = complete;
+                    }
                     Err(error) => {
                         // The proposer need not send the values of a proposal that would be rejected.
                         let promised = self.acceptor.open_promise(&storage_key).map(|promise| promise.ballot);
@@ -180,8 +186,8 @@ impl Replica {
                     }
                 }
             }
-            let state = record::decode(self.locator.hash(), &storage_key.key, &encoded)
-                .map_err(|error| ServeError::Invalid(format!("the proposed record is invalid: {error}")))?;
+            let state =
+                decoded.map_err(|error| ServeError::Invalid(format!("the proposed record is invalid: {error}")))?;
             let add_transit =
                 |sent: Unprepared| Unprepared { age_ms: sent.age_ms.saturating_add(millis(transit)), ..sent };
             proposals.push(Proposal {
@@ -200,10 +206,21 @@ impl Replica {
         Ok(votes)
     }
 
-    /// Returns the record that a proposer has sent without its values, if this replica has those values.
-    async fn complete_header(&self, key: &StorageKey, header: &[u8], deadline: Instant) -> Result<Bytes, ServeError> {
+    /// Returns the record that a proposer has sent without its values, if this replica has those values or the
+    /// base of their delta.
+    async fn complete_header(
+        &self,
+        key: &StorageKey,
+        header: &[u8],
+        delta: Option<Blob>,
+        deadline: Instant,
+    ) -> Result<Bytes, ServeError> {
         let own = self.fetch_stored(vec![key.clone()], Some(deadline)).await?.pop().and_then(|stored| stored.value);
-        own.and_then(|own| record::with_values_of(header, &own))
+        let complete = own.and_then(|own| match delta {
+            Some(delta) => delta::decode(header, &delta, &own),
+            None => record::with_values_of(header, &own),
+        });
+        complete
             .filter(|complete| record::check(self.locator.hash(), &key.key, complete).is_ok())
             .ok_or_else(|| ServeError::Unavailable("this replica lacks the proposed value".to_owned()))
     }

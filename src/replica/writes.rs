@@ -2,9 +2,7 @@
 //! ([`batch`]) and commits them as one atomic batch.
 
 use std::mem::take;
-use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::env::Env;
@@ -16,7 +14,7 @@ use dynamomini_storage::{Health, StorageKey, StoreError};
 use dynamomini_wire::error::ServeError;
 use parking_lot::Mutex;
 use tokio::sync::{RwLockReadGuard, mpsc};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tracing::Instrument;
 
 use crate::acceptor::BatchResult;
@@ -42,11 +40,6 @@ const KEYS_MAX: usize = commit::MUTATIONS_MAX - op::KEYS_MAX;
 /// The number of times the loop yields to other tasks before it closes a batch that is not full. Each yield costs a
 /// system call, so the loop does not yield if the previous batch had only one write.
 const GATHER_YIELDS: usize = 3;
-/// On a CPU-bound node, a batch waits for more writes if the previous batch had this many. Fewer writes come from too few
-/// clients to be worth waiting for, and more writes already make the fixed cost of a batch negligible.
-const GROUP_COMMIT_WRITES: Range<usize> = 8..64;
-/// The length of that wait. The timer rounds it up to the next millisecond.
-const GROUP_COMMIT_DELAY: Duration = Duration::from_micros(250);
 /// The maximum number of attempts for a batch whose storage epoch keeps changing.
 pub(super) const EPOCH_ATTEMPTS: usize = 3;
 
@@ -117,11 +110,7 @@ impl Writer {
         let mut gathered = Vec::new();
         let mut ops = Vec::new();
         while let Some(first) = next(&env, &mut inbox).await {
-            let mut yields = if previous_count > 1 { GATHER_YIELDS } else { 0 };
-            if GROUP_COMMIT_WRITES.contains(&previous_count) && env.is_cpu_bound() {
-                sleep(GROUP_COMMIT_DELAY).await;
-                yields = 1;
-            }
+            let yields = if previous_count > 1 { GATHER_YIELDS } else { 0 };
             gather(first, &mut inbox, yields, &mut gathered).await;
             previous_count = gathered.iter().map(|write| write.op.count()).sum();
             let now = Instant::now();

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use dynamomini_commands::args::Args;
 use dynamomini_commands::command::{Command, Control, Flag, KeyAccess, Run};
-use dynamomini_commands::reply::{CommandError, CommandResult, ErrorKind, Reply};
+use dynamomini_commands::reply::{CommandError, ErrorKind, Reply};
 use dynamomini_commands::{subcommands, table, unsupported};
 use dynamomini_model::types::Namespace;
 use dynamomini_node::{DisconnectReason, Receipt};
@@ -28,6 +28,7 @@ use crate::atomic::blocking::BlockingCommand;
 use crate::atomic::route;
 use crate::atomic_request::reaches_atomic;
 use crate::call::Call;
+use crate::dispatch::Started;
 use crate::input::{Input, ReadMode};
 use crate::late::Arrival;
 use crate::metered::Metered;
@@ -222,9 +223,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                             // stream of published messages could keep the client's next command from being read.
                             self.read_available()?;
                         }
-                        // The client is reading its replies, however slowly, so cancel any timeout that waits for it to
-                        // read.
-                        self.timer.take_if(|(timeout, _)| timeout.awaits_reading());
+                        self.on_sent();
                     }
                 }
                 completed = window.next_reply() => {
@@ -629,7 +628,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                     rate_limit::admit(&self.session.server, &self.session.state, command.keys_of(&args), bytes);
                 match (admitted, atomic) {
                     (Err(error), _) => self.end_call(call, Reply::Error(error)),
-                    (Ok(receipt), None) if claim.key().is_some() => {
+                    // A command that arrives alone needs no queue.
+                    (Ok(receipt), None) if claim.key().is_some() && !self.is_drained() => {
                         let admission = self.admission(call, receipt);
                         self.window.push_queued(claim, admission, command, args, self.input.arrival);
                     }
@@ -650,7 +650,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                             });
                         } else {
                             self.submit(claim, receipt, call, |scope| {
-                                atomic::listener::run(scope, namespace, command, args)
+                                Box::pin(atomic::listener::run(scope, namespace, command, args))
                             });
                         }
                     }
@@ -674,12 +674,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     /// Adds a command that uses the store to the commands in progress.
-    fn submit<F: Future<Output = CommandResult> + Send + 'static>(
+    fn submit(
         &mut self,
         claim: Claim,
         receipt: Option<Receipt>,
         call: Call,
-        run: impl FnOnce(CommandScope) -> F,
+        run: impl FnOnce(CommandScope) -> Started,
     ) {
         let admission = self.admission(call, receipt);
         self.window.push_running(claim, admission, run);
@@ -791,8 +791,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if self.pipeline_len > 1 {
             // Input that arrives before these replies are sent belongs to the same pipeline.
             self.read_available()?;
+        } else if self.is_drained() && self.session.subscriber.is_none() {
+            // No other reply can share the write, so it need not wait for the next turn of the main loop.
+            self.update_listing();
+            let write = poll_fn(|context| self.output.poll_write(&mut self.stream, context));
+            if write.now_or_never().transpose()?.is_some() {
+                self.on_sent();
+            }
         }
         Ok(())
+    }
+
+    /// Cancels any timeout that waits for the client to read, because the client is reading its replies, however slowly.
+    fn on_sent(&mut self) {
+        self.timer.take_if(|(timeout, _)| timeout.awaits_reading());
     }
 
     /// Returns whether the command that just completed is the client's only unanswered command.

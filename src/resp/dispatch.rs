@@ -21,7 +21,8 @@ use crate::{atomic_request, cluster, config, eval, info, pubsub, sentinel, sessi
 /// The memory up to which a payload is decoded on a network thread.
 const DECODED_INLINE_MAX: usize = 2 * 1024 * 1024;
 
-type Started = BoxFuture<'static, CommandResult>;
+/// A running command.
+pub(super) type Started = BoxFuture<'static, CommandResult>;
 
 /// Starts a command whose number of arguments has been checked. Commands that need the connection's session cannot run
 /// here; the caller must handle them.

@@ -48,13 +48,15 @@ impl Parser {
             match input.first() {
                 None => return Ok(None),
                 Some(b'*') => {
-                    let Some(line) = take_line(input, LENGTH_LINE_MAX, "too big mbulk count string")? else {
+                    let Some(line) = peek_line(input, LENGTH_LINE_MAX, "too big mbulk count string")? else {
                         return Ok(None);
                     };
+                    let count = parse_integer(&line.text[1..]);
+                    input.advance(line.length);
 
                     let limit =
                         if authenticated { limits::REDIS_ARGS_MAX } else { limits::REDIS_UNAUTHENTICATED_ARGS_MAX };
-                    self.missing = match parse_integer(&line[1..]) {
+                    self.missing = match count {
                         Some(count) if count <= 0 => 0,
                         Some(count) => match usize::try_from(count) {
                             Ok(count) if count <= limit => count,
@@ -67,15 +69,19 @@ impl Parser {
                     self.args = Vec::with_capacity(self.missing.min(64));
                     self.bytes = 0;
                 }
-                Some(_) => match take_line(input, limits::REDIS_INLINE_MAX, "too big inline request")? {
-                    None => return Ok(None),
-                    Some(line) if is_http(&line) => return Err(ParseError::Http),
-                    Some(line) => match split_inline(&line) {
-                        None => return malformed("unbalanced quotes in request"),
-                        Some(args) if args.is_empty() => {}
-                        Some(args) => return Ok(Some(args)),
-                    },
-                },
+                Some(_) => {
+                    let Some(line) = peek_line(input, limits::REDIS_INLINE_MAX, "too big inline request")? else {
+                        return Ok(None);
+                    };
+                    if is_http(line.text) {
+                        return Err(ParseError::Http);
+                    }
+                    let Some(args) = split_inline(line.text) else { return malformed("unbalanced quotes in request") };
+                    input.advance(line.length);
+                    if !args.is_empty() {
+                        return Ok(Some(args));
+                    }
+                }
             }
         }
 
@@ -92,10 +98,11 @@ impl Parser {
                     if *first != b'$' {
                         return malformed(format!("expected '$', got '{}'", char::from(*first)));
                     }
-                    let Some(line) = take_line(input, LENGTH_LINE_MAX, "too big bulk count string")? else {
+                    let Some(line) = peek_line(input, LENGTH_LINE_MAX, "too big bulk count string")? else {
                         return Ok(None);
                     };
-                    let length = self.parse_bulk_length(&line[1..], authenticated)?;
+                    let length = self.parse_bulk_length(&line.text[1..], authenticated)?;
+                    input.advance(line.length);
                     self.length = Some(length);
                     length
                 }
@@ -177,18 +184,21 @@ fn is_http(line: &[u8]) -> bool {
         && matches!(version.strip_prefix(b"HTTP/"), Some([b'0'..=b'9', b'.', b'0'..=b'9']))
 }
 
-/// Removes a line from the input and returns it without its terminator. Returns `None` if the line is incomplete.
-fn take_line(input: &mut BytesMut, limit: usize, too_long: &str) -> Result<Option<Bytes>, ParseError> {
+/// The first line of the input.
+struct Line<'a> {
+    /// The line without its terminator.
+    text: &'a [u8],
+    /// The length including the terminator.
+    length: usize,
+}
+
+/// Returns the first line of the input, or `None` if it is incomplete.
+fn peek_line<'a>(input: &'a [u8], limit: usize, too_long: &str) -> Result<Option<Line<'a>>, ParseError> {
     let Some(end) = input.iter().take(limit + 2).position(|byte| *byte == b'\n') else {
         return if input.len() > limit { malformed(too_long) } else { Ok(None) };
     };
-
-    let mut line = input.split_to(end + 1).freeze();
-    line.truncate(end);
-    if line.ends_with(b"\r") {
-        line.truncate(end - 1);
-    }
-    Ok(Some(line))
+    let text = &input[..end];
+    Ok(Some(Line { text: text.strip_suffix(b"\r").unwrap_or(text), length: end + 1 }))
 }
 
 /// Splits an inline command into arguments, with shell-like quoting: `"..."` allows escapes and `'...'` does not.

@@ -8,8 +8,9 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::iter::successors;
+use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use dynamomini_commands::args::Args;
@@ -25,6 +26,7 @@ use tokio::time::Instant;
 
 use crate::budget::MemoryBudget;
 use crate::call::Call;
+use crate::dispatch::Started;
 use crate::late::Arrival;
 use crate::order::Claim;
 use crate::scope::{CommandScope, GRANTS_CHANGED};
@@ -92,7 +94,8 @@ struct QueuedCommand {
 
 enum Stage {
     Queued(QueuedCommand),
-    Running,
+    /// The context of a series is held by its future instead.
+    Running(Option<Admission>),
     Completed(CompletedReply),
 }
 
@@ -115,9 +118,28 @@ impl Slot {
     }
 }
 
-/// The output of a running command or series. Commands are identified by their sequence numbers.
+/// A running command or series. Commands are identified by their sequence numbers.
+enum Task {
+    Command(u64, Started),
+    Series(BoxFuture<'static, Completion>),
+}
+
+impl Future for Task {
+    type Output = Completion;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Completion> {
+        match self.get_mut() {
+            Self::Command(sequence, command) => {
+                command.poll_unpin(context).map(|result| Completion::Command(*sequence, result))
+            }
+            Self::Series(series) => series.poll_unpin(context),
+        }
+    }
+}
+
+/// The output of a [`Task`].
 enum Completion {
-    Command(u64, CompletedReply),
+    Command(u64, CommandResult),
     Series(Vec<(u64, QueuedCommand)>, series::Outcome),
 }
 
@@ -129,7 +151,7 @@ pub(super) struct Window {
     oldest: u64,
     /// The number of slots in [`Stage::Queued`].
     queued_count: usize,
-    running: FuturesUnordered<BoxFuture<'static, Completion>>,
+    running: FuturesUnordered<Task>,
     /// The latest time at which a command or series has failed for lack of a quorum or of time.
     latest_failure: Option<Instant>,
 }
@@ -183,14 +205,14 @@ impl Window {
     }
 
     /// Adds a command and starts it. The futures of such commands are first polled in the order of these calls.
-    pub(super) fn push_running<F: Future<Output = CommandResult> + Send + 'static>(
+    pub(super) fn push_running(
         &mut self,
         claim: Claim,
         admission: Admission,
-        run: impl FnOnce(CommandScope) -> F,
+        run: impl FnOnce(CommandScope) -> Started,
     ) {
         let sequence = self.next_sequence();
-        self.push(claim, Stage::Running, None);
+        self.push(claim, Stage::Running(None), None);
         self.start(sequence, admission, run);
     }
 
@@ -274,6 +296,10 @@ impl Window {
             };
             self.budget.remove(claim.bytes);
             self.oldest += 1;
+            if self.slots.is_empty() {
+                // Start the ring at its first slot again, so that a client without a pipeline uses only that memory.
+                self.slots.clear();
+            }
             Poll::Ready(Some(completed))
         })
         .await
@@ -359,7 +385,7 @@ impl Window {
 
     /// Takes a command out of its queue, and marks it as running.
     fn dequeue(&mut self, sequence: u64) -> Option<QueuedCommand> {
-        let stage = std::mem::replace(&mut self.slot_mut(sequence)?.stage, Stage::Running);
+        let stage = std::mem::replace(&mut self.slot_mut(sequence)?.stage, Stage::Running(None));
         debug_assert!(matches!(stage, Stage::Queued(_)), "only a queued command can start");
         let Stage::Queued(mut queued) = stage else { return None };
         self.queued_count -= 1;
@@ -388,17 +414,9 @@ impl Window {
         }
     }
 
-    fn start<F: Future<Output = CommandResult> + Send + 'static>(
-        &mut self,
-        sequence: u64,
-        admission: Admission,
-        run: impl FnOnce(CommandScope) -> F,
-    ) {
-        let server = self.server.clone();
-        let budget = self.budget.clone();
-        let result = run(self.scope(sequence, &admission));
-        let complete = move |result| Completion::Command(sequence, admission.complete(&server, &budget, result));
-        self.running.push(result.map(complete).boxed());
+    fn start(&mut self, sequence: u64, admission: Admission, run: impl FnOnce(CommandScope) -> Started) {
+        self.running.push(Task::Command(sequence, run(self.scope(sequence, &admission))));
+        self.set_stage(sequence, Stage::Running(Some(admission)));
     }
 
     fn start_series(&mut self, key: Bytes, sequences: &[u64]) {
@@ -406,17 +424,20 @@ impl Window {
             sequences.iter().filter_map(|sequence| Some((*sequence, self.dequeue(*sequence)?))).collect();
         let Some((sequence, first)) = members.first() else { return };
         let scope = self.scope(*sequence, &first.admission);
-        self.running.push(Box::pin(async move {
+        self.running.push(Task::Series(Box::pin(async move {
             let commands: Vec<_> = members.iter().map(|(_, member)| (member.command, &member.args)).collect();
             let outcome = series::run(&scope, &key, &commands).await;
             Completion::Series(members, outcome)
-        }));
+        })));
     }
 
     /// Stores the replies of a command or series, and queues the commands that a series has not run again.
     fn record(&mut self, completion: Completion) {
         match completion {
-            Completion::Command(sequence, completed) => {
+            Completion::Command(sequence, result) => {
+                let Some(Slot { stage: Stage::Running(admission), .. }) = self.slot_mut(sequence) else { return };
+                let Some(admission) = admission.take() else { return };
+                let completed = admission.complete(&self.server, &self.budget, result);
                 if matches!(&completed.reply, Reply::Error(error) if error.is_transient()) {
                     self.latest_failure = Some(Instant::now());
                 }
@@ -443,7 +464,7 @@ impl Window {
 
     /// Sets the next stage of a running command.
     fn set_stage(&mut self, sequence: u64, stage: Stage) {
-        debug_assert!(self.slot(sequence).is_some_and(|slot| matches!(slot.stage, Stage::Running)));
+        debug_assert!(self.slot(sequence).is_some_and(|slot| matches!(slot.stage, Stage::Running(None))));
         self.queued_count += usize::from(matches!(stage, Stage::Queued(_)));
         if let Some(slot) = self.slot_mut(sequence) {
             slot.stage = stage;

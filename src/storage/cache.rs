@@ -15,6 +15,7 @@ use bytes::{Buf, Bytes};
 use dynamomini_model::hash::AlreadyHashed;
 use dynamomini_model::types::Bucket;
 use smallvec::SmallVec;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::prefetch::{Extent, prefetch};
 use crate::{StoredValue, limits};
@@ -33,7 +34,8 @@ const SHRINK_STEP: usize = 256 * 1024;
 
 #[derive(Debug)]
 pub(super) struct Cache {
-    hasher: RandomState,
+    /// The random seed of the hash function, which keeps clients from choosing keys that share a slot.
+    seed: u64,
     /// Entries by the hash of bucket and key. On a collision, the newer entry replaces the older one.
     tables: Vec<HashMap<u64, Entry, AlreadyHashed>>,
     /// The hashes of all entries, in eviction order.
@@ -65,7 +67,12 @@ impl Cache {
     /// Creates a cache with a capacity of `bytes_max`.
     pub(super) fn new(bytes_max: usize) -> Self {
         let tables = std::iter::repeat_with(HashMap::default).take(TABLES).collect();
-        Self { hasher: RandomState::new(), tables, queue: VecDeque::new(), front: 0, bytes: 0, bytes_max }
+        let seed = RandomState::new().hash_one(());
+        Self { seed, tables, queue: VecDeque::new(), front: 0, bytes: 0, bytes_max }
+    }
+
+    fn hash(&self, bucket: Bucket, key: &[u8]) -> u64 {
+        xxh3_64_with_seed(key, self.seed.wrapping_add(bucket.0.into()))
     }
 
     /// Returns the bytes in use.
@@ -89,7 +96,7 @@ impl Cache {
     /// its cache misses overlap.
     pub(super) fn prefetch<'a>(&self, keys: impl Iterator<Item = (Bucket, &'a [u8])>, extent: Extent) {
         type PerKey<T> = SmallVec<[T; 64]>;
-        let hashes: PerKey<u64> = keys.map(|(bucket, key)| self.hasher.hash_one((bucket.0, key))).collect();
+        let hashes: PerKey<u64> = keys.map(|(bucket, key)| self.hash(bucket, key)).collect();
         let entries: PerKey<&Entry> =
             hashes.iter().filter_map(|hash| self.tables[table_index(*hash)].get(hash)).collect();
         for entry in entries {
@@ -98,7 +105,7 @@ impl Cache {
     }
 
     pub(super) fn get(&self, bucket: Bucket, key: &[u8]) -> Option<StoredValue> {
-        let hash = self.hasher.hash_one((bucket.0, key));
+        let hash = self.hash(bucket, key);
         let entry = self.tables[table_index(hash)].get(&hash)?;
         if !entry.is_valid || entry.bucket != bucket || entry.bytes[..entry.key_end as usize] != *key {
             return None;
@@ -125,7 +132,7 @@ impl Cache {
             return self.evict(capacity + OVERHEAD, None);
         };
 
-        let hash = self.hasher.hash_one((bucket.0, key));
+        let hash = self.hash(bucket, key);
         let table = &mut self.tables[table_index(hash)];
         let (position, previous) = match table.remove(&hash) {
             Some(previous) => {
@@ -156,7 +163,7 @@ impl Cache {
     /// Hides the cached value of a key that is about to be written again.
     #[cfg(any(test, feature = "redis"))]
     pub(super) fn invalidate(&mut self, bucket: Bucket, key: &[u8]) {
-        let hash = self.hasher.hash_one((bucket.0, key));
+        let hash = self.hash(bucket, key);
         if let Some(entry) = self.tables[table_index(hash)].get_mut(&hash) {
             entry.is_valid = false;
         }
@@ -164,7 +171,7 @@ impl Cache {
 
     /// Removes the cached value of a key, and frees its memory.
     pub(super) fn remove(&mut self, bucket: Bucket, key: &[u8]) {
-        self.remove_entry(self.hasher.hash_one((bucket.0, key)));
+        self.remove_entry(self.hash(bucket, key));
     }
 
     /// Removes an entry in constant time. The first entry of the queue takes its position, and is therefore evicted a

@@ -632,6 +632,15 @@ impl Engine {
         }
     }
 
+    /// Like [`Engine::get_cached`] for one record.
+    #[doc(hidden)]
+    pub fn get_one_cached(&self, storage_key: &StorageKey) -> Option<StoredValue> {
+        let storage_keys = std::slice::from_ref(storage_key);
+        let Self::Embedded(engine) = self else { return self.get_cached(storage_keys)?.pop() };
+        self.check_read(storage_keys).ok()?;
+        engine.get_one_cached(storage_key)
+    }
+
     /// Atomically applies up to [`limits::STORE_CALL_MAX`] mutations, with the configured durability.
     ///
     /// # Errors

@@ -69,7 +69,7 @@ pub struct Accept {
     /// The key.
     pub key: StorageKeyRef,
     /// The encoded record, which contains the ballot. If it is only a header, the owner takes the values from its own
-    /// record, and fails if the checksum does not match.
+    /// record, applies `delta` to them if there is one, and fails if the checksum does not match.
     pub record: Blob,
     /// The ballot of the record that the proposal was built on.
     pub base: Ballot,
@@ -78,13 +78,18 @@ pub struct Accept {
     /// The attempts that the proposal applies, and the replies of their commands.
     #[serde(skip)]
     pub forwarded: Option<Box<AttemptInfo>>,
+    /// The values of the proposal as an LZ4 block, whose dictionary is the values of the base. An owner that ignores this
+    /// field fails to verify the checksum, and is then sent the whole record.
+    #[serde(skip)]
+    pub delta: Option<Blob>,
 }
 
 impl Accept {
     /// Returns the approximate encoded size.
     pub fn size(&self) -> usize {
         let replies = self.forwarded.iter().flat_map(|info| &info.replies).map(|replies| replies.encoded.len());
-        self.key.key.len() + self.record.len() + replies.sum::<usize>()
+        let delta_bytes = self.delta.as_ref().map_or(0, |delta| delta.len());
+        self.key.key.len() + self.record.len() + delta_bytes + replies.sum::<usize>()
     }
 }
 

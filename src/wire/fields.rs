@@ -62,6 +62,7 @@ const DETAILS_LINKS: u16 = 53;
 const KEY_REDIS_ARGUMENTS: u16 = 54;
 const DETAILS_CLIENT_CERTIFICATES: u16 = 55;
 const BUNDLE_TERM: u16 = 56;
+const ACCEPT_DELTA: u16 = 57;
 
 /// An optional field with a value other than its default.
 #[derive(Debug, Serialize, Deserialize)]
@@ -163,10 +164,10 @@ impl Message for Traced {
             }
             Request::FetchLivePage(page) => fields.field(PAGE_KEYS_ONLY, 0, &mut page.keys_only),
             Request::Pubsub(PubsubRequest::Poll { wants_items, .. }) => fields.field(POLL_WANTS_ITEMS, 0, wants_items),
-            Request::Accept(items) => items
-                .iter_mut()
-                .enumerate()
-                .try_for_each(|(item, (_, accept))| fields.field(ACCEPT_FORWARDED, item, &mut accept.forwarded)),
+            Request::Accept(items) => items.iter_mut().enumerate().try_for_each(|(item, (_, accept))| {
+                fields.field(ACCEPT_FORWARDED, item, &mut accept.forwarded)?;
+                fields.field(ACCEPT_DELTA, item, &mut accept.delta)
+            }),
             Request::Relay(relay) => {
                 relay.items.iter_mut().enumerate().try_for_each(|(item, (_, relayed))| match &mut relayed.payload {
                     Payload::Proposal(accept) => fields.field(ACCEPT_FORWARDED, item, &mut accept.forwarded),
@@ -334,7 +335,8 @@ mod tests {
             let forwarded =
                 number.map(|number| Box::new(AttemptInfo { attempts: attempts(number), replies: Vec::new() }));
             let key = StorageKeyRef { bucket: Bucket(1), key: Blob::copy(b"k") };
-            (TraceId::NONE, Accept { key, record: Blob::copy(b"r"), base: Ballot::NONE, unprepared: None, forwarded })
+            let record = Blob::copy(b"r");
+            (TraceId::NONE, Accept { key, record, base: Ballot::NONE, unprepared: None, forwarded, delta: None })
         };
         Traced::untraced(Request::Accept(vec![accept(None), accept(number)]))
     }

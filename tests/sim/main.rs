@@ -30,6 +30,7 @@ mod anti_entropy;
 mod atomic;
 mod atomic_reads;
 mod atomic_restore;
+mod atomic_traffic;
 mod availability;
 mod client;
 mod cold_start;

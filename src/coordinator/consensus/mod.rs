@@ -7,6 +7,7 @@
 //! 3. [`evaluate`] applies the batch to the key's state, and a [`round`] asks a majority to accept the result.
 //! 4. The [`completion`] passes each result to the operation's callback, and waits for the remaining owners.
 
+pub(crate) mod acknowledged;
 mod batch;
 mod completion;
 mod evaluate;
@@ -58,7 +59,7 @@ pub fn command(base: &NodeHandles, request: CommandRequest) -> Result<Submission
     let view = base.view();
     let policy = policy(&view, &namespace)?;
     let owners = Owners::at(&view, &namespace, base.locator.hash().position(&namespace, &key));
-    let majority = majority(&view, &namespace, policy, owners);
+    let majority = majority(&view, policy, owners);
 
     let replicas = extra_replicas(quorum(&view, &namespace, Verb::Write, w)?, majority[0]);
     let sites = SiteMajorities::of_level(w.unwrap_or(policy.w), view.local_site());

@@ -3,8 +3,9 @@
 use dynamomini_gossip::members::peer::{Access, PeerState};
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::storage_health::StorageHealth;
-use dynamomini_model::types::{Namespace, NamespacePolicy, NodeId};
+use dynamomini_model::types::{NamespacePolicy, NodeId};
 use dynamomini_placement::quorum::Quorum;
+use dynamomini_placement::ring::Ring;
 use dynamomini_placement::view::ClusterView;
 use dynamomini_replica::locator::Owners;
 use dynamomini_replica::read_gate::ReadScope;
@@ -15,13 +16,8 @@ use crate::{has_quorums, joint_quorums};
 
 /// Returns two majorities. The first is for the owners that serve reads. The second applies during an ownership
 /// change, and is for the other set of owners, which also receives writes.
-pub fn majority(
-    view: &ClusterView,
-    namespace: &Namespace,
-    policy: &NamespacePolicy,
-    owners: Owners<'_>,
-) -> [Quorum; 2] {
-    let other = view.other_policy(namespace).map_or(policy.n, |other| other.n);
+pub fn majority(view: &ClusterView, policy: &NamespacePolicy, owners: Owners<'_>) -> [Quorum; 2] {
+    let other = view.other_ring(owners.tree.copies).map_or(policy.n, Ring::replicas);
     joint_quorums([policy.n, other].map(|n| Quorum::any(n / 2 + 1)), owners)
 }
 

@@ -97,7 +97,7 @@ impl Promises {
                     self.tally.fail(node, reason, false);
                 }
             }
-            Event::Response(_, Response::Pulled(node, Ok(state))) => self.on_pulled(node, state),
+            Event::Response(_, Response::Pulled(node, Ok(state))) => self.on_pulled(node, state.map(|state| *state)),
             Event::Response(node, Response::Prepared(Err(error)))
             | Event::Response(_, Response::Pulled(node, Err(error))) => {
                 self.tally.fail(node, error.reason, false);

@@ -472,8 +472,11 @@ impl Proposer {
                 Ok(StepOutcome::NextRound { is_fast: self.is_fast })
             }
             (Phase::Deferring, _) => NEEDS_FULL_ROUND,
-            (Phase::ReadingBase, Event::Response(_, Response::Base(Ok(local)))) => {
-                self.on_local_record(round, local, step)
+            (Phase::ReadingBase, Event::Response(_, Response::Base(Ok(base)))) => {
+                match step.shared.replica.decode_base(&round.key, base) {
+                    Ok(local) => self.on_local_record(round, local, step),
+                    Err(_) => NEEDS_FULL_ROUND,
+                }
             }
             // If the local record is unreadable, the other owners can still form a majority.
             (Phase::ReadingBase, _) => NEEDS_FULL_ROUND,
@@ -595,7 +598,8 @@ impl Proposer {
         shared.meters.consensus_fast_rounds.increment();
         (self.ballot, self.ticket) = (ballot, Some(local.ticket));
         let age_ms = millis(self.batch.age(step.now));
-        let preparation = Preparation::Skipped(Unprepared { age_ms, displaced: local.state.displaced_by(&state) });
+        let unprepared = Unprepared { age_ms, displaced: local.state.displaced_by(&state) };
+        let preparation = Preparation::Skipped { unprepared, base_record: local.bytes.as_deref() };
         let proposed = round.propose(state, base, preparation, self.batch.attempt_info(id, &outcomes), step);
         self.on_votes(round, proposed, Purpose::Change(Undecided { id, ballot, sent: step.now, outcomes }), false, step)
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
+use dynamomini_common::env::millis;
 use dynamomini_common::knobs::Knob;
 use dynamomini_gossip::members::peer::PeerState;
 use dynamomini_gossip::members::peers::{CallOptions, PeerError, empty_response};
@@ -20,7 +21,7 @@ use dynamomini_replica::in_flight::WorkGuard;
 use dynamomini_replica::locator::{Owners, key_ref};
 use dynamomini_replica::read_gate::ReadScope;
 use dynamomini_replica::voting::LocalRecord;
-use dynamomini_replica::{Apply, Proposal};
+use dynamomini_replica::{Apply, Proposal, delta};
 use dynamomini_storage::StorageKey;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::consensus::{Accept, AttemptInfo, Operation, Unprepared, Vote};
@@ -31,7 +32,7 @@ use dynamomini_wire::sync::TreeId;
 use tokio::time::Instant;
 use tracing::Span;
 
-use crate::call::{LocalCall, PeerCall, Push, Response};
+use crate::call::{PeerCall, Push, Response};
 use crate::consensus::owners::{can_vote, majority};
 use crate::consensus::transfer;
 use crate::consensus::transfer::Transfer;
@@ -72,6 +73,8 @@ pub(super) struct Round {
     pub(super) sloppy: bool,
     /// Whether a small proposal goes to each owner in another site directly.
     avoids_relays: bool,
+    /// Whether the operations are those of a [leader](super::Submitter::Leader), whose consecutive values are similar.
+    is_from_leader: bool,
     verb: Verb,
     pub(super) scope: OwnedScope,
     /// The owners that could not vote when the round started, with the reasons.
@@ -82,7 +85,11 @@ pub(super) struct Round {
 
 /// The course of phase 1 before a proposal.
 pub(super) enum Preparation<'a> {
-    Skipped(Unprepared),
+    Skipped {
+        unprepared: Unprepared,
+        /// The local record that the proposal is built on.
+        base_record: Option<&'a [u8]>,
+    },
     Done {
         /// The owners that could not give a promise.
         failures: &'a [ReplicaFailure],
@@ -98,6 +105,7 @@ pub(super) struct Proposed {
     pub(super) votes: Tally,
     /// Whether the proposal went to some owners through a relay.
     is_relayed: bool,
+    is_from_leader: bool,
     /// Deliveries to other sites try more relays for as long as this token exists.
     pub(super) urgency: Option<Arc<()>>,
     /// The proposal to store in the local replica. It is taken when this node casts its own vote.
@@ -105,7 +113,7 @@ pub(super) struct Proposed {
     omission: Option<Box<Omission>>,
 }
 
-/// The state of a proposal that was sent without its values.
+/// The state of a proposal that was sent without its values, or with a delta of them.
 struct Omission {
     /// The whole proposal, for the owners that turn out to lack the values.
     accept: Accept,
@@ -117,12 +125,17 @@ struct Omission {
     pushed: Vec<NodeId>,
     /// The owners that have been sent the whole proposal.
     resent: Vec<NodeId>,
+    /// The time at which the proposal was first sent.
+    sent: Instant,
 }
 
 impl Omission {
     /// Sends the proposal to an owner again, as a header or as a whole record.
     fn send(&self, node: NodeId, record: &Blob, step: &mut Step<'_>) {
-        let accept = Accept { record: record.clone(), ..self.accept.clone() };
+        let mut accept = Accept { record: record.clone(), ..self.accept.clone() };
+        if let Some(unprepared) = &mut accept.unprepared {
+            unprepared.age_ms = unprepared.age_ms.saturating_add(millis(step.since(self.sent)));
+        }
         let options = CallOptions { deadline: step.replica_deadline(), ..self.transfer.options };
         step.call(node, PeerCall::Accept(accept), options);
     }
@@ -145,7 +158,7 @@ impl Round {
         let copies = view.copies(&key.namespace).unwrap_or(Copies::settled(policy.n));
         let tree = TreeId { partition: view.partitions().of(key.location.position), copies };
         let owners = Owners::of(&view, tree);
-        let majority = majority(&view, &key.namespace, &policy, owners);
+        let majority = majority(&view, &policy, owners);
 
         let requested = [view.ring(copies), view.other_ring(copies).or(view.ring(copies))].map(|ring| {
             let sites = ring.map_or(Quorum::any(0), |ring| Quorum::of_sites(ring, &first.submission.sites));
@@ -171,6 +184,7 @@ impl Round {
             needed: [majority[0].and(requested[0]), majority[1].and(requested[1])],
             sloppy: batch.iter().all(|pending| pending.submission.sloppy),
             avoids_relays,
+            is_from_leader: batch.iter().all(|pending| pending.is_from_leader),
             verb: if is_read { Verb::Read } else { Verb::Write },
             view,
             tree,
@@ -331,13 +345,14 @@ impl Round {
         step: &mut Step<'_>,
     ) -> Box<Proposed> {
         let shared = step.shared;
-        let (unprepared, failures) = match preparation {
-            Preparation::Skipped(unprepared) => (Some(unprepared), &[][..]),
-            Preparation::Done { failures } => (None, failures),
+        let (unprepared, base_record, failures) = match preparation {
+            Preparation::Skipped { unprepared, base_record } => (Some(unprepared), base_record, &[][..]),
+            Preparation::Done { failures } => (None, None, failures),
         };
         let is_prepared = unprepared.is_none();
         let record = record::encode(shared.locator.hash(), &self.key.key, &state);
-        let accept = Accept { key: key_ref(&self.key), record: Blob(record.clone()), base, unprepared, forwarded };
+        let accept =
+            Accept { key: key_ref(&self.key), record: Blob(record.clone()), base, unprepared, forwarded, delta: None };
         let (ballot, origin) = (state.ballot(), state.proposal().map(|proposal| proposal.origin()));
         let (mut votes, mut urgency) = (self.begin_phase(step), None);
 
@@ -353,8 +368,11 @@ impl Round {
         );
         let is_direct = !is_prepared || bypasses_relays;
         let needs_relay = |node: &NodeId| !is_direct && self.view.is_remote(*node);
+        let omission = base_record.and_then(|base_record| self.send_deltas(&accept, base_record, &mut votes, step));
         for node in self.voters().filter(|node| *node != shared.id && !needs_relay(node)) {
-            self.ask(&mut votes, node, PeerCall::Accept(accept.clone()), step);
+            if votes.waiting_for(node).is_none() {
+                self.ask(&mut votes, node, PeerCall::Accept(accept.clone()), step);
+            }
         }
         for (site, targets) in relay::by_site(&self.view, self.owners().iter().filter(needs_relay)) {
             let mut reachable: Vec<NodeId> = self.voters().filter(|voter| targets.contains(voter)).collect();
@@ -375,8 +393,9 @@ impl Round {
         let apply = Apply::new(self.key.clone(), record.clone());
         let local = Some(Proposal { apply, state, base, unprepared: None, forwarded: accept.forwarded });
         let is_relayed = urgency.is_some();
+        let is_from_leader = self.is_from_leader;
         let mut proposed =
-            Box::new(Proposed { ballot, record, origin, votes, is_relayed, urgency, local, omission: None });
+            Box::new(Proposed { ballot, record, origin, votes, is_relayed, is_from_leader, urgency, local, omission });
         // If phase 1 was skipped, the proposal may be based on a stale local record. A proposal with a stale base must
         // not be stored anywhere. This node therefore delays its vote until another owner has accepted the proposal. It
         // votes immediately only if phase 1 was run, or if its own vote is a majority.
@@ -384,6 +403,44 @@ impl Round {
             proposed.vote_locally(step);
         }
         proposed
+    }
+
+    /// Sends a leader's proposal as a delta to the owners that have acknowledged its base. Returns `None` if it has sent
+    /// nothing.
+    fn send_deltas(
+        &self,
+        accept: &Accept,
+        base_record: &[u8],
+        votes: &mut Tally,
+        step: &mut Step<'_>,
+    ) -> Option<Box<Omission>> {
+        if !self.is_from_leader || accept.record.len() < Knob::RegisterSize.size(limits::DELTA_RECORD_BYTES_MIN) {
+            return None;
+        }
+        let shared = step.shared;
+        let has_base = |node: &NodeId| {
+            shared.acknowledged.is_latest(*node, &self.key, accept.base) && shared.peer(*node).is_newer_than_0_4()
+        };
+        let (receivers, others): (Vec<NodeId>, Vec<NodeId>) = self.voters().partition(has_base);
+        if receivers.is_empty() {
+            return None;
+        }
+
+        let (header, delta) = delta::encode(&accept.record.0, base_record)?;
+        coverage::reached(Branch::ProposalAsDelta);
+        let abbreviated = Accept { record: Blob(header), delta: Some(Blob(delta)), ..accept.clone() };
+        for node in receivers {
+            self.ask(votes, node, PeerCall::Accept(abbreviated.clone()), step);
+        }
+        Some(Box::new(Omission {
+            accept: accept.clone(),
+            header: abbreviated.record,
+            large_base: None,
+            transfer: self.transfer(),
+            pushed: Vec::new(),
+            resent: others,
+            sent: step.now,
+        }))
     }
 
     /// Starts phase 2 for the unchanged result of phase 1. Most owners have its values, so large ones are left out.
@@ -406,15 +463,28 @@ impl Round {
         let base = base.ballot();
         let record = record::encode(shared.locator.hash(), &self.key.key, &state);
         let header = Blob::copy(record::without_values(&record).unwrap_or(&record));
-        let accept =
-            Accept { key: key_ref(&self.key), record: Blob(record.clone()), base, unprepared: None, forwarded: None };
+        let accept = Accept {
+            key: key_ref(&self.key),
+            record: Blob(record.clone()),
+            base,
+            unprepared: None,
+            forwarded: None,
+            delta: None,
+        };
         let mut votes = self.begin_phase(step);
         for node in self.voters().filter(|node| *node != shared.id) {
             self.ask(&mut votes, node, PeerCall::Accept(Accept { record: header.clone(), ..accept.clone() }), step);
         }
 
-        let omission =
-            Omission { accept, header, large_base, transfer: self.transfer(), pushed: Vec::new(), resent: Vec::new() };
+        let omission = Omission {
+            accept,
+            header,
+            large_base,
+            transfer: self.transfer(),
+            pushed: Vec::new(),
+            resent: Vec::new(),
+            sent: step.now,
+        };
         let origin = state.proposal().map(|proposal| proposal.origin());
         let apply = Apply::new(self.key.clone(), record.clone());
         let mut proposed = Box::new(Proposed {
@@ -423,6 +493,7 @@ impl Round {
             origin,
             votes,
             is_relayed: false,
+            is_from_leader: self.is_from_leader,
             urgency: None,
             local: Some(Proposal { apply, state, base, unprepared: None, forwarded: None }),
             omission: Some(Box::new(omission)),
@@ -436,7 +507,7 @@ impl Proposed {
     fn vote_locally(&mut self, step: &mut Step<'_>) {
         if let Some(proposal) = self.local.take() {
             self.votes.ask(step.shared.id);
-            step.call_local(LocalCall::Vote(proposal));
+            step.vote_locally(proposal);
         }
     }
 
@@ -473,6 +544,9 @@ impl Proposed {
             Ok(Vote::Accepted) => {
                 if node != shared.id {
                     shared.replica.last_seen_writes().record_acknowledged(node, key.clone(), self.ballot.dot());
+                    if self.is_from_leader {
+                        shared.acknowledged.insert(node, key, self.ballot);
+                    }
                 }
                 self.votes.agree(node);
                 self.vote_locally(step);
@@ -484,7 +558,8 @@ impl Proposed {
             Err(PeerError { reason, maybe_executed }) => match &mut self.omission {
                 // The owner probably lacks the values, so its vote is still outstanding.
                 Some(omission) if !maybe_executed && node != shared.id && !omission.resent.contains(&node) => {
-                    coverage::reached(Branch::ProposalValuesResent);
+                    let was_delta = omission.accept.unprepared.is_some();
+                    coverage::reached(if was_delta { Branch::DeltaReplaced } else { Branch::ProposalValuesResent });
                     if let Some(base) = omission.large_base.clone().filter(|_| !omission.pushed.contains(&node)) {
                         omission.transfer.clone().push(node, base, step);
                     } else {

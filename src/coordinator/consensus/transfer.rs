@@ -79,7 +79,10 @@ impl Transfer {
     /// Obtains the values for a header that `holder` has sent. Answered by [`Response::Pulled`].
     pub(super) fn pull(self, holder: NodeId, header: Bytes, step: &mut Step<'_>) {
         let shared = step.shared.clone();
-        let pulled = async move { Response::Pulled(holder, self.fetch(&shared, holder, &header).await) };
+        let pulled = async move {
+            let state = self.fetch(&shared, holder, &header).await;
+            Response::Pulled(holder, state.map(|state| state.map(Box::new)))
+        };
         step.call_local(LocalCall::Run(pulled.boxed()));
     }
 

@@ -62,7 +62,7 @@ impl Peer {
     }
 
     pub(super) fn is_up(&self) -> bool {
-        matches!(self.link.state(), LinkState::Up)
+        self.link.is_up()
     }
 }
 
@@ -264,6 +264,11 @@ impl PeerSnapshot {
     /// Checks whether the member is another node and has a connection, whatever gossip reports about it.
     pub fn is_link_up(&self) -> bool {
         self.protocol().is_some()
+    }
+
+    /// Checks whether the packets to a nearby member wait for a core at either end.
+    pub fn has_queueing_delay(&self) -> bool {
+        self.peer.as_ref().is_some_and(|peer| peer.link.has_queueing_delay())
     }
 
     /// Returns the round-trip time, if the member is connected.

@@ -5,6 +5,7 @@
 //! discarded, and a rescan rebuilds them (see [`super::rescan`]). A partition without trees is called *unknown*.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hint::black_box;
 
 use bytes::Bytes;
 use dynamomini_model::hash::ClusterHash;
@@ -197,10 +198,17 @@ impl Forest {
 
     /// Reports that a batch was stored, and applies it to the trees.
     pub fn stored(&mut self, handle: &PendingBatch) {
-        // Each leaf is likely to miss the CPU cache. With the hashing out of the way, those misses overlap.
         let changes = self.pending.remove(&handle.0).unwrap_or_default();
         let updates: SmallVec<[LeafUpdate; 1]> =
             changes.iter().map(|change| LeafUpdate::new(&self.hash, change)).collect();
+        // Each tree and each leaf is likely to miss the CPU cache. In short loops, those misses overlap.
+        if changes.len() > 1 {
+            let tree_of = |change: &TreeChange| self.tree(self.partitions.of(change.position), change.copies);
+            let trees: SmallVec<[Option<&Tree>; 64]> = changes.iter().map(tree_of).collect();
+            for (tree, update) in trees.into_iter().zip(&updates) {
+                black_box(tree.map(|tree| tree.leaf(update.tree_key)));
+            }
+        }
         for (change, update) in changes.iter().zip(&updates) {
             if change.readable {
                 self.apply(change, update);

@@ -111,8 +111,17 @@ impl Tree {
         fits.then_some(Self { shape, leaves, root, records })
     }
 
+    /// Returns the sum in the leaf of a key.
+    pub(super) fn leaf(&self, tree_key: u64) -> u128 {
+        self.leaves[self.leaf_index(tree_key)]
+    }
+
     fn leaf_mut(&mut self, tree_key: u64) -> &mut u128 {
-        let index = usize::try_from(self.shape.leaf(tree_key)).expect("a shape has fewer than 32 bits");
+        let index = self.leaf_index(tree_key);
         &mut self.leaves[index]
+    }
+
+    fn leaf_index(&self, tree_key: u64) -> usize {
+        usize::try_from(self.shape.leaf(tree_key)).expect("a shape has fewer than 32 bits")
     }
 }

@@ -33,6 +33,7 @@ use parking_lot::Mutex;
 pub use partition::KeyTotals;
 pub(crate) use record::RecordChange;
 pub use record::{RecordInfo, may_be_collection, quota_bytes, user_key_len};
+use smallvec::SmallVec;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 pub use walk::{Pacer, WalkOutcome};
@@ -184,8 +185,11 @@ impl Summaries {
         }
 
         let had_expiries = state.has_expiries();
-        for change in changes.drain(..) {
-            let Some(position) = position(&state.hash, &change.key.key) else { continue };
+        let positions: SmallVec<[Option<u64>; 64]> =
+            changes.iter().map(|change| position(&state.hash, &change.key.key)).collect();
+        state.summaries.prefetch(positions.iter().flatten().map(|position| state.partitions.of(*position)));
+        for (change, position) in changes.drain(..).zip(positions) {
+            let Some(position) = position else { continue };
             if written.is_ok() {
                 state.apply(&change, position, wall_ms);
             } else {

@@ -2,6 +2,8 @@
 //!
 //! Every write looks up a summary that is unlikely to be in the CPU cache, so the table avoids the indirections of a B-tree.
 
+use std::hint::black_box;
+
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::PartitionId;
 
@@ -18,6 +20,15 @@ impl SummaryTable {
     pub(super) fn get(&self, partition: PartitionId, name: &Keyspace) -> Option<&Summary> {
         let row = self.of_partition(partition);
         Some(&row[search(row, name).ok()?].1)
+    }
+
+    /// Loads the first summary of each partition into the CPU cache. In this short loop, the cache misses overlap.
+    pub(super) fn prefetch(&self, partitions: impl Iterator<Item = PartitionId>) {
+        for partition in partitions {
+            if let Some((name, summary)) = self.of_partition(partition).first() {
+                black_box((name.as_str().len(), summary.stored, summary.usage(), summary.is_exact));
+            }
+        }
     }
 
     pub(super) fn get_or_insert_with(

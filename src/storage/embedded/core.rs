@@ -112,8 +112,18 @@ impl EngineCore {
         Some(values)
     }
 
+    /// Like [`Self::get_cached`] for one record.
+    pub(super) fn get_one_cached(&self, storage_key: &StorageKey) -> Option<StoredValue> {
+        self.check_open().ok()?;
+        in_memory(&self.shared.read(), storage_key)
+    }
+
     /// Like [`Self::get_cached_or_header`] for one record.
-    pub(super) fn get_one_cached(&self, storage_key: &StorageKey, is_header_enough: bool) -> Option<StoredValue> {
+    pub(super) fn get_one_cached_or_header(
+        &self,
+        storage_key: &StorageKey,
+        is_header_enough: bool,
+    ) -> Option<StoredValue> {
         self.check_open().ok()?;
         in_memory_or_header(&self.shared.read(), storage_key, || is_header_enough)
     }

@@ -211,6 +211,10 @@ impl Embedded {
         self.core.get_cached(storage_keys)
     }
 
+    pub(super) fn get_one_cached(&self, storage_key: &StorageKey) -> Option<StoredValue> {
+        self.core.get_one_cached(storage_key)
+    }
+
     pub(super) fn record_bytes(&self, storage_key: &StorageKey) -> usize {
         self.core.shared.read().location(storage_key.bucket, &storage_key.key).map_or(0, |location| location.bytes())
     }
@@ -220,7 +224,7 @@ impl Embedded {
     }
 
     pub(super) fn get_cached_or_header(&self, storage_key: &StorageKey, is_header_enough: bool) -> Option<StoredValue> {
-        self.core.get_one_cached(storage_key, is_header_enough)
+        self.core.get_one_cached_or_header(storage_key, is_header_enough)
     }
 
     pub(super) fn prefetch<'a>(&self, storage_keys: impl Iterator<Item = &'a StorageKey>, extent: Extent) {
