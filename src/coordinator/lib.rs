@@ -14,6 +14,7 @@
 //! Rare requests are asynchronous functions: `scan`, `count`, `changes` for watches, `records` and `restore` for
 //! backups, and `direct_get` for clients that coordinate a read themselves.
 
+mod acknowledged;
 mod call;
 pub mod changes;
 pub mod consensus;

@@ -25,7 +25,7 @@ use smallvec::SmallVec;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use crate::consensus::acknowledged::Acknowledged;
+use crate::acknowledged::Acknowledged;
 use crate::hedge::ReadHedge;
 use crate::limits;
 use crate::publisher::Publisher;

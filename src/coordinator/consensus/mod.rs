@@ -7,7 +7,6 @@
 //! 3. [`evaluate`] applies the batch to the key's state, and a [`round`] asks a majority to accept the result.
 //! 4. The [`completion`] passes each result to the operation's callback, and waits for the remaining owners.
 
-pub(crate) mod acknowledged;
 mod batch;
 mod completion;
 mod evaluate;

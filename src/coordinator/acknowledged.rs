@@ -16,7 +16,7 @@ const ENTRIES_MAX: usize = 4096;
 pub(crate) struct Acknowledged(Mutex<BTreeMap<(NodeId, StorageKey), Ballot>>);
 
 impl Acknowledged {
-    pub(super) fn insert(&self, owner: NodeId, key: &StorageKey, ballot: Ballot) {
+    pub(crate) fn insert(&self, owner: NodeId, key: &StorageKey, ballot: Ballot) {
         let mut ballots = self.0.lock();
         if let Some(latest) = ballots.get_mut(&(owner, key.clone())) {
             *latest = ballot.max(*latest);
@@ -28,7 +28,7 @@ impl Acknowledged {
         ballots.insert((owner, key.detached()), ballot);
     }
 
-    pub(super) fn is_latest(&self, owner: NodeId, key: &StorageKey, ballot: Ballot) -> bool {
+    pub(crate) fn is_latest(&self, owner: NodeId, key: &StorageKey, ballot: Ballot) -> bool {
         self.0.lock().get(&(owner, key.clone())) == Some(&ballot)
     }
 }
