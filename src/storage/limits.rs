@@ -77,8 +77,12 @@ pub const STORE_FAILING_VALUES_MAX: usize = 16_384;
 pub const STORE_READ_RETRIES_PER_TICK: usize = 256;
 /// Immediate retries of a read that failed with EIO.
 pub const STORE_MEDIA_ERROR_RETRIES: u32 = 2;
-/// Bytes of the next log file that are preallocated between two syncs.
+/// Bytes that are written to a survivor file or a spare file between two syncs.
 pub const STORE_FILL_PIECE: u64 = 1024 * 1024;
+/// Maximum number of zeros that are written ahead of a small frame. The sync of that frame waits for them.
+pub const STORE_INITIALIZE_STEP: u64 = 256 * 1024;
+/// Minimum size of a frame for which an update of the file system's metadata costs less than writing zeros ahead.
+pub const STORE_LARGE_FRAME_MIN: u64 = 64 * 1024;
 /// Bytes by which a log file is truncated in one step.
 pub const STORE_TRIM_PIECE: u64 = 8 * 1024 * 1024;
 /// Amount of unsynced data above which the embedded engine syncs without waiting for the end of the sync interval.

@@ -9,6 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use rustix::fs::FallocateFlags;
+use rustix::io::Errno;
+
 use crate::embedded::format::{BLOCK, checksum};
 use crate::error::EIO;
 use crate::files::{create_directory, remove_file};
@@ -52,10 +55,13 @@ pub(crate) trait DiskFile: Send + Sync {
     /// Returns the length in bytes.
     fn length(&self) -> io::Result<u64>;
     /// Returns the number of bytes that the disk has allocated to the file, at most its length. If a store was copied,
-    /// its files may be sparse, with holes in place of the preallocated zeros. Writing to a hole fails on a full disk.
+    /// its files may be sparse, with holes in place of the preallocated blocks. Writing to a hole fails on a full disk.
     fn allocated(&self) -> io::Result<u64> {
         self.length()
     }
+    /// Extends an empty file to `length`, and allocates its blocks without writing them. They read as zeros. Fails with
+    /// [`io::ErrorKind::Unsupported`] if the file system cannot do that.
+    fn allocate(&self, length: u64) -> io::Result<()>;
     /// Fills the buffer, starting at `offset`. Fails with [`io::ErrorKind::UnexpectedEof`] if the file is too short.
     fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
     /// Like [`Self::read`], but bypasses the page cache where that is possible.
@@ -213,6 +219,14 @@ impl DiskFile for File {
         Ok(allocated(&self.metadata()?))
     }
 
+    fn allocate(&self, length: u64) -> io::Result<()> {
+        match rustix::io::retry_on_intr(|| rustix::fs::fallocate(self, FallocateFlags::empty(), 0, length)) {
+            // Some file systems report a missing feature as an invalid argument.
+            Err(Errno::OPNOTSUPP | Errno::INVAL) => Err(io::ErrorKind::Unsupported.into()),
+            result => Ok(result?),
+        }
+    }
+
     fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         match self.read_exact_at(buffer, offset) {
             // After a media error, try again without the page cache. If that read also fails, return the original
@@ -286,6 +300,18 @@ mod tests {
         fs::create_dir(parent.path().join("log")).unwrap();
         assert_eq!(id(parent.path().join("log")), id(parent.path().to_owned()));
         assert_ne!(id("/proc".into()), id(parent.path().to_owned()));
+    }
+
+    #[test]
+    fn allocated_file_reads_as_zeros() {
+        let file = tempfile::tempfile().unwrap();
+        let length = 3 * BLOCK;
+        file.allocate(length as u64).unwrap();
+        assert_eq!(file.allocated().unwrap(), length as u64);
+
+        let mut content = vec![1; length];
+        DiskFile::read(&file, 0, &mut content).unwrap();
+        assert_eq!(content, vec![0; length]);
     }
 
     #[test]

@@ -60,6 +60,16 @@ pub(super) enum Purpose {
     Maintenance,
 }
 
+/// The time at which a written frame is synced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum FrameSync {
+    Immediate,
+    /// After the batch's [`BeforeSync`] callback.
+    AfterCallback,
+    /// Together with later frames.
+    Deferred,
+}
+
 /// The state of the single log writer.
 pub(crate) struct Log {
     pub(super) disk: Arc<dyn Disk>,
@@ -142,6 +152,8 @@ pub(super) struct CurrentFile {
     pub(super) capacity: u64,
     /// Whether the disk has already allocated the whole capacity.
     pub(super) is_preallocated: bool,
+    /// The length of the part that is known to be [initialized](super::preallocation).
+    pub(super) initialized: u64,
 }
 
 /// A file without live records that is ready for reuse.
@@ -151,6 +163,8 @@ pub(super) struct SpareFile {
     pub(super) capacity: u64,
     /// Whether the disk has already allocated the whole capacity.
     pub(super) is_preallocated: bool,
+    /// The length of the part that is known to be [initialized](super::preallocation).
+    pub(super) initialized: u64,
 }
 
 impl CurrentFile {
@@ -189,13 +203,17 @@ impl Log {
 
         let mut frame = format::frame(trailer, self.last_frame, self.durable_frame, entries);
         let before_sync = before_sync.filter(|_| synced);
-        let syncs_at_once = synced && before_sync.is_none();
-        if let Err(error) = self.write(&mut frame, syncs_at_once) {
+        let sync = match (synced, &before_sync) {
+            (false, _) => FrameSync::Deferred,
+            (true, None) => FrameSync::Immediate,
+            (true, Some(_)) => FrameSync::AfterCallback,
+        };
+        if let Err(error) = self.write(&mut frame, sync) {
             coverage::reached(Branch::LogWriteRetried);
             tracing::warn!(%error, "failed to write to the log; retrying in a new file");
             self.current = None;
             self.start_file(shared, bytes, purpose)?;
-            self.write(&mut frame, syncs_at_once).inspect_err(|_| self.current = None)?;
+            self.write(&mut frame, sync).inspect_err(|_| self.current = None)?;
         }
         let Some(before_sync) = before_sync else {
             self.publish(shared, trailer, frame, WriteOptions { synced, ..options });
@@ -211,8 +229,8 @@ impl Log {
         })
     }
 
-    fn current_file(&self) -> io::Result<&CurrentFile> {
-        self.current.as_ref().ok_or_else(|| io::Error::other("no file is open"))
+    fn current_file(&mut self) -> io::Result<&mut CurrentFile> {
+        self.current.as_mut().ok_or_else(|| io::Error::other("no file is open"))
     }
 
     fn abandon_after_failed_sync(&mut self, error: &io::Error) {
@@ -220,12 +238,15 @@ impl Log {
         self.current = None;
     }
 
-    fn write(&self, frame: &mut [u8], synced: bool) -> io::Result<()> {
+    fn write(&mut self, frame: &mut [u8], sync: FrameSync) -> io::Result<()> {
         let current = self.current_file()?;
         debug_assert!(frame.len() as u64 <= current.remaining(), "a frame never extends beyond its file");
         current.head.framing.seal(frame, current.end);
         current.file.write(current.end, frame)?;
-        if synced { current.file.sync() } else { Ok(()) }
+        if sync != FrameSync::Deferred {
+            current.initialize_after(current.end..current.end + frame.len() as u64)?;
+        }
+        if sync == FrameSync::Immediate { current.file.sync() } else { Ok(()) }
     }
 
     /// Applies a written frame to the index, which makes it visible to readers.
@@ -324,7 +345,7 @@ impl Log {
         self.sync_mark.open(&*self.disk);
         self.mark_durable();
 
-        let SpareFile { name, file, capacity, is_preallocated } = spare;
+        let SpareFile { name, file, capacity, is_preallocated, initialized } = spare;
         let mut index = shared.write();
         if let Some(first) = unsynced.first()
             && let Some(previous) = index.files.get_mut(&first.file)
@@ -344,7 +365,7 @@ impl Log {
             }
             end += frame.len() as u64;
         }
-        self.current = Some(CurrentFile { file, head, end, capacity, is_preallocated });
+        self.current = Some(CurrentFile { file, head, end, capacity, is_preallocated, initialized });
         drop(index);
         self.retire_cleaned(shared);
         Ok(())
@@ -377,7 +398,7 @@ impl Log {
         let capacity = length.max(bytes.next_multiple_of(FIRST_FRAME_OFFSET));
         let name = self.next_name();
         let file = self.disk.create(&name)?;
-        Ok(SpareFile { name, file, capacity, is_preallocated: false })
+        Ok(SpareFile { name, file, capacity, is_preallocated: false, initialized: 0 })
     }
 
     pub(super) fn next_name(&mut self) -> String {

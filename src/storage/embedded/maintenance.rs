@@ -11,20 +11,16 @@ use parking_lot::MutexGuard;
 use tokio::time::Instant;
 
 use crate::embedded::core::EngineCore;
-use crate::embedded::disk::{Disk, DiskFile};
+use crate::embedded::disk::DiskFile;
 use crate::embedded::format::FIRST_FRAME_OFFSET;
 use crate::embedded::index::{Index, LogFile};
-use crate::embedded::key_file;
-use crate::embedded::log::{Log, SpareFile};
+use crate::embedded::log::Log;
 use crate::embedded::walk::{Evidence, ExpectedFrames};
+use crate::embedded::{key_file, preallocation};
 use crate::files::is_full;
 use crate::health::Fault;
 use crate::limits;
 
-/// The size of each write when a file is filled with zeros. Linux caches a file in groups of pages called folios. Each
-/// folio is as large as the write that created it, and the kernel processes a whole folio for every later write to the
-/// log. With 1 MiB chunks, writing a batch takes a sixth more CPU time.
-const ZERO_FILL_CHUNK: usize = 128 * 1024;
 /// The minimum length of a spare file that takes the last free space of a disk. The same amount stays free for the node's
 /// other files.
 const LAST_SPARE_MIN: u64 = 4 * FIRST_FRAME_OFFSET;
@@ -64,8 +60,7 @@ impl EngineCore {
     }
 
     /// Preallocates spare files until their total size reaches `Log::spare_target`, and removes surplus spare files.
-    /// Appending to a preallocated file changes no file system metadata, which keeps syncs fast. Fails if the target
-    /// size cannot be reached.
+    /// Fails if the target size cannot be reached.
     pub(super) fn prepare_spares(&self) -> io::Result<()> {
         loop {
             let (surplus, lacks_spares, length) = {
@@ -138,9 +133,9 @@ impl EngineCore {
 
     fn add_spare(&self, capacity: u64) -> io::Result<()> {
         let name = self.writer().next_name();
-        match preallocate(&*self.disk, &name, capacity) {
-            Ok(file) => {
-                self.writer().spares.push(SpareFile { name, file, capacity, is_preallocated: true });
+        match preallocation::create_spare(&*self.disk, name.clone(), capacity) {
+            Ok(spare) => {
+                self.writer().spares.push(spare);
                 Ok(())
             }
             Err(error) => self.disk.remove(&name).and(Err(error)),
@@ -235,21 +230,4 @@ impl EngineCore {
 /// Returns the number of the frame with which a sealed file ends, according to the next file.
 fn last_frame(index: &Index, number: u32) -> Option<u64> {
     index.files.range(number + 1..).next().map(|(_, next)| next.follows)
-}
-
-/// Creates a file of zeros. It syncs in small steps, so that it never delays a sync of the log for long.
-fn preallocate(disk: &dyn Disk, name: &str, length: u64) -> io::Result<Arc<dyn DiskFile>> {
-    let file = disk.create(name)?;
-    let zeros = vec![0; ZERO_FILL_CHUNK];
-
-    let mut offset = 0;
-    while offset < length {
-        let chunk = &zeros[..ZERO_FILL_CHUNK.min(usize::try_from(length - offset).unwrap_or(usize::MAX))];
-        file.write(offset, chunk)?;
-        offset += chunk.len() as u64;
-        if offset == length || offset.is_multiple_of(limits::STORE_FILL_PIECE) {
-            file.sync()?;
-        }
-    }
-    Ok(file)
 }

@@ -11,6 +11,7 @@
 //! | `format` | the encoding of file heads and frames |
 //! | `index`, `table` | the location and header of each record |
 //! | `log`, `clean`, `release`, `maintenance`, `space` | appending, cleaning, spare files and the disk space policy |
+//! | `preallocation` | allocating files, and writing zeros ahead of small frames |
 //! | `survivors`, `survivor_file` | the files for the records that survive cleaning |
 //! | `open`, `recovery`, `walk`, `key_file`, `sync_mark` | recovery at startup |
 //! | `budget` | enforcement of the memory limit |
@@ -32,6 +33,7 @@ mod maintenance;
 mod migration;
 mod monitored_disk;
 pub(crate) mod open;
+mod preallocation;
 mod read_errors;
 pub(crate) mod recovery;
 mod release;

@@ -21,10 +21,10 @@ impl<T: ?Sized> Monitored<T> {
     }
 
     fn record(&self, result: io::Result<()>) -> io::Result<()> {
-        // A full disk and a short file are not faults of the device.
+        // A full disk, a short file and a missing feature are not faults of the device.
         if let Err(error) = &result
             && !is_full(error)
-            && error.kind() != ErrorKind::UnexpectedEof
+            && !matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::Unsupported)
         {
             self.errors.record(error);
         }
@@ -85,6 +85,10 @@ impl DiskFile for Monitored<dyn DiskFile> {
 
     fn allocated(&self) -> io::Result<u64> {
         self.inner.allocated()
+    }
+
+    fn allocate(&self, length: u64) -> io::Result<()> {
+        self.record(self.inner.allocate(length))
     }
 
     fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {

@@ -261,7 +261,7 @@ pub(super) fn read_file_heads(disk: &dyn Disk, owner: &str) -> Result<Inventory,
             FileStart::Head(head) if head.owner != owner => return Err(RecoveryError::Foreign(head.owner)),
             FileStart::Head(head) => drop(live.insert(head.number, OpenedFile { name, file, head })),
             FileStart::NewerFormat(version) => return Err(RecoveryError::NewerFormat(version)),
-            FileStart::Unused => spares.push(SpareFile { name, file, capacity, is_preallocated: true }),
+            FileStart::Unused => spares.push(SpareFile { name, file, capacity, is_preallocated: true, initialized: 0 }),
             FileStart::Corrupt => {
                 tracing::warn!(name, "the header of a log file is corrupt; skipping the file");
                 // The file may have been part of the log. Record a gap, so that the next start does not report the same
@@ -288,7 +288,7 @@ pub(super) fn read_file_heads(disk: &dyn Disk, owner: &str) -> Result<Inventory,
 
     for OpenedFile { name, file, .. } in live.into_values() {
         let capacity = file.allocated().map_err(|error| RecoveryError::Io(name.clone(), error))?;
-        spares.push(SpareFile { name, file, capacity, is_preallocated: true });
+        spares.push(SpareFile { name, file, capacity, is_preallocated: true, initialized: 0 });
     }
     let skipped = if unreadable.is_some() { SKIPPED_NUMBERS } else { 0 };
     Ok(Inventory { live: in_log, spares, name_counter: highest, gaps, skipped })

@@ -134,9 +134,9 @@ impl Log {
 
     fn add_to_spares(&mut self, log_file: LogFile) {
         debug_assert!(!log_file.has_live_records(), "a file is reused only after its records were copied");
-        let LogFile { name, file, .. } = log_file;
+        let LogFile { name, file, end, .. } = log_file;
         let capacity = file.allocated().unwrap_or(0);
-        self.spares.push(SpareFile { name, file, capacity, is_preallocated: true });
+        self.spares.push(SpareFile { name, file, capacity, is_preallocated: true, initialized: end });
     }
 
     /// Syncs the spare files that recovery has found. The previous process may have died after it erased the head of one,

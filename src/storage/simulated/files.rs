@@ -10,6 +10,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use crate::embedded::disk::DiskFile;
+use crate::embedded::format::BLOCK;
 use crate::embedded::{disk, sync_mark};
 use crate::error::EIO;
 use crate::simulated::{Disk, DiskState};
@@ -31,6 +32,10 @@ struct Content {
     dirty: BTreeSet<usize>,
     /// Sectors that fail to read with EIO until they are overwritten.
     bad: BTreeSet<usize>,
+    /// The number of blocks up to the last one that has ever been written.
+    written_blocks: usize,
+    /// The value of `written_blocks` at the last sync.
+    synced_blocks: usize,
 }
 
 impl Files {
@@ -109,6 +114,7 @@ impl Content {
             self.cached.resize(end, 0);
         }
         self.cached[offset..end].copy_from_slice(bytes);
+        self.written_blocks = self.written_blocks.max(end.div_ceil(BLOCK));
         self.dirty.extend(offset / SECTOR..end.div_ceil(SECTOR));
         self.bad.retain(|sector| !(offset.div_ceil(SECTOR)..end / SECTOR).contains(sector));
     }
@@ -219,6 +225,31 @@ impl DiskFile for FileHandle {
         self.with(|_, content| Ok(content.cached.len() as u64))
     }
 
+    fn allocate(&self, length: u64) -> io::Result<()> {
+        self.with(|state, content| {
+            debug_assert!(content.cached.is_empty(), "only a new file is allocated");
+            if !state.can_allocate {
+                return Err(ErrorKind::Unsupported.into());
+            }
+            state.count_call();
+            state.check_space()?;
+            let length = usize::try_from(length).map_err(io::Error::other)?;
+            if state.files.total_bytes() + length > state.capacity {
+                return Err(ErrorKind::StorageFull.into());
+            }
+            if state.rng.random_bool(state.faults.failing_writes) {
+                state.record_failure();
+                return Err(io::Error::other("the simulated disk failed to allocate"));
+            }
+
+            content.cached.resize(length, 0);
+            if !state.faults.lying_syncs {
+                content.durable.resize(length, 0);
+            }
+            Ok(())
+        })
+    }
+
     fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let can_fail = self.handle.process.is_some();
         self.with(|state, content| {
@@ -280,6 +311,8 @@ impl DiskFile for FileHandle {
                 return Err(io::Error::other("the simulated disk failed to sync"));
             }
 
+            state.metadata_syncs += u64::from(content.synced_blocks < content.written_blocks);
+            content.synced_blocks = content.written_blocks;
             if !state.faults.lying_syncs {
                 content.sync();
             }

@@ -10,6 +10,8 @@ mod files;
 #[cfg(test)]
 mod memory_tests;
 #[cfg(test)]
+mod preallocation_tests;
+#[cfg(test)]
 mod recovery_tests;
 mod server;
 #[cfg(test)]
@@ -106,6 +108,8 @@ struct DiskState {
     thin: bool,
     /// Whether space is allocated only during a sync, which then fails on a full disk and drops its data.
     allocates_on_sync: bool,
+    /// Whether the file system can allocate blocks without writing them.
+    can_allocate: bool,
     /// The most bytes that all files together can hold.
     capacity: usize,
     /// The cache capacity of engines that are opened on this disk.
@@ -120,6 +124,8 @@ struct DiskState {
     failures: Vec<tokio::time::Instant>,
     bytes_read: u64,
     bytes_written: u64,
+    /// The number of syncs that included the first write to a block, for which a file system must update its metadata.
+    metadata_syncs: u64,
     rng: StdRng,
 }
 
@@ -137,6 +143,7 @@ impl Disk {
             boots: 0,
             thin: rng.random_bool(0.5),
             allocates_on_sync: false,
+            can_allocate: true,
             capacity: usize::MAX,
             cache_bytes: 0,
             file_min: FILE_MIN,
@@ -146,6 +153,7 @@ impl Disk {
             failures: Vec::new(),
             bytes_read: 0,
             bytes_written: 0,
+            metadata_syncs: 0,
             rng,
         };
         Self(Arc::new(Mutex::new(state)))
