@@ -1,6 +1,6 @@
 """Runs the benchmarks on a release build, and writes their figures to docs/reference/benchmarks.md and README.md.
 
-It needs root, Redis, iproute2, nftables, Node.js with npm, and an otherwise idle machine. The two rehearsals take half
+It needs root, Redis, iproute2, nftables, strace, Node.js with npm, and an idle machine. The two rehearsals take half
 an hour, and the other sections about 25 minutes. Results are kept in target/benchmarks for each commit of the program, so
 an interrupted run resumes. The documents never mix commits: a section without a result is shown as not measured.
 """
@@ -19,6 +19,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+import disk_writes
 import failures
 import footprint
 import jobs
@@ -46,6 +47,7 @@ SECTIONS: dict[str, Callable[[Path], Table]] = {
     "loss": network.loss,
     "links": network.links,
     "footprint": footprint.measure,
+    "disk-writes": disk_writes.measure,
     **{f"rehearsal-{engine}": partial(rehearsal.measure, engine=engine) for engine in rehearsal.ENGINES},
 }
 
@@ -136,6 +138,8 @@ def main() -> None:
     tools = ["redis-server", "redis-cli", "redis-benchmark", "ip", "nft"]
     if "jobs" in options.sections:
         tools += ["node", "npm"]
+    if "disk-writes" in options.sections:
+        tools.append("strace")
     if options.program:
         tools.append(str(program))
         if {"loss", "links"} & set(options.sections):

@@ -6,7 +6,7 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -47,10 +47,16 @@ def server(command: list[str | Path], log: Path, ready: str) -> Iterator[subproc
 
 @contextlib.contextmanager
 def dev_cluster(
-    program: Path, directory: Path, nodes: int, settings: list[str], engine: str = "embedded", base_port: int = 23_400
+    program: Path,
+    directory: Path,
+    nodes: int,
+    settings: list[str],
+    engine: str = "embedded",
+    base_port: int = 23_400,
+    wrapper: Sequence[str] = (),
 ) -> Iterator[list[dict[str, Any]]]:
-    """Runs `dynamomini dev`, and yields the nodes as `cluster.json` describes them."""
-    command: list[str | Path] = [program, "dev", "--nodes", str(nodes), "--storage", engine]
+    """Runs `dynamomini dev` under the command `wrapper`, and yields the nodes as `cluster.json` describes them."""
+    command: list[str | Path] = [*wrapper, program, "dev", "--nodes", str(nodes), "--storage", engine]
     command += ["--dir", directory / "cluster", "--base-port", str(base_port), "--"]
     values = dict(setting.split("=", 1) for setting in DEPLOYED + settings)
     command += [f"--set={key}={value}" for key, value in values.items()]
