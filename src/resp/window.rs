@@ -435,8 +435,12 @@ impl Window {
     fn record(&mut self, completion: Completion) {
         match completion {
             Completion::Command(sequence, result) => {
-                let Some(Slot { stage: Stage::Running(admission), .. }) = self.slot_mut(sequence) else { return };
-                let Some(admission) = admission.take() else { return };
+                let admission = match self.slot_mut(sequence) {
+                    Some(Slot { stage: Stage::Running(admission), .. }) => admission.take(),
+                    _ => None,
+                };
+                debug_assert!(admission.is_some(), "a command keeps its slot and its admission until it completes");
+                let Some(admission) = admission else { return };
                 let completed = admission.complete(&self.server, &self.budget, result);
                 if matches!(&completed.reply, Reply::Error(error) if error.is_transient()) {
                     self.latest_failure = Some(Instant::now());

@@ -117,16 +117,21 @@ pub(super) struct Proposed {
 struct Omission {
     /// The whole proposal, for the owners that turn out to lack the values.
     accept: Accept,
-    header: Blob,
-    /// The base, if it is so large that those owners get it in a separate transfer.
-    large_base: Option<Arc<Siblings>>,
+    /// The owners that have not been sent the whole proposal.
+    receivers: Vec<NodeId>,
+    large_base: Option<LargeBase>,
     transfer: Transfer,
-    /// The owners that have stored the base.
-    pushed: Vec<NodeId>,
-    /// The owners that have been sent the whole proposal.
-    resent: Vec<NodeId>,
     /// The time at which the proposal was first sent.
     sent: Instant,
+}
+
+/// A base that is so large that an owner that lacks its values gets them in a separate transfer.
+struct LargeBase {
+    state: Arc<Siblings>,
+    /// The proposal's record without its values, which follows the transfer.
+    header: Blob,
+    /// The owners that have stored the base.
+    pushed: Vec<NodeId>,
 }
 
 impl Omission {
@@ -421,7 +426,7 @@ impl Round {
         let has_base = |node: &NodeId| {
             shared.acknowledged.is_latest(*node, &self.key, accept.base) && shared.peer(*node).is_newer_than_0_4()
         };
-        let (receivers, others): (Vec<NodeId>, Vec<NodeId>) = self.voters().partition(has_base);
+        let receivers: Vec<NodeId> = self.voters().filter(has_base).collect();
         if receivers.is_empty() {
             return None;
         }
@@ -429,16 +434,14 @@ impl Round {
         let (header, delta) = delta::encode(&accept.record.0, base_record)?;
         coverage::reached(Branch::ProposalAsDelta);
         let abbreviated = Accept { record: Blob(header), delta: Some(Blob(delta)), ..accept.clone() };
-        for node in receivers {
-            self.ask(votes, node, PeerCall::Accept(abbreviated.clone()), step);
+        for node in &receivers {
+            self.ask(votes, *node, PeerCall::Accept(abbreviated.clone()), step);
         }
         Some(Box::new(Omission {
             accept: accept.clone(),
-            header: abbreviated.record,
+            receivers,
             large_base: None,
             transfer: self.transfer(),
-            pushed: Vec::new(),
-            resent: others,
             sent: step.now,
         }))
     }
@@ -459,10 +462,14 @@ impl Round {
         }
 
         coverage::reached(Branch::ProposalWithoutValues);
-        let large_base = transfer::is_separate(&self.key.key, base.value_bytes()).then(|| Arc::new(base.clone()));
-        let base = base.ballot();
         let record = record::encode(shared.locator.hash(), &self.key.key, &state);
         let header = Blob::copy(record::without_values(&record).unwrap_or(&record));
+        let large_base = transfer::is_separate(&self.key.key, base.value_bytes()).then(|| LargeBase {
+            state: Arc::new(base.clone()),
+            header: header.clone(),
+            pushed: Vec::new(),
+        });
+        let base = base.ballot();
         let accept = Accept {
             key: key_ref(&self.key),
             record: Blob(record.clone()),
@@ -472,19 +479,12 @@ impl Round {
             delta: None,
         };
         let mut votes = self.begin_phase(step);
-        for node in self.voters().filter(|node| *node != shared.id) {
-            self.ask(&mut votes, node, PeerCall::Accept(Accept { record: header.clone(), ..accept.clone() }), step);
+        let receivers: Vec<NodeId> = self.voters().filter(|node| *node != shared.id).collect();
+        for node in &receivers {
+            self.ask(&mut votes, *node, PeerCall::Accept(Accept { record: header.clone(), ..accept.clone() }), step);
         }
 
-        let omission = Omission {
-            accept,
-            header,
-            large_base,
-            transfer: self.transfer(),
-            pushed: Vec::new(),
-            resent: Vec::new(),
-            sent: step.now,
-        };
+        let omission = Omission { accept, receivers, large_base, transfer: self.transfer(), sent: step.now };
         let origin = state.proposal().map(|proposal| proposal.origin());
         let apply = Apply::new(self.key.clone(), record.clone());
         let mut proposed = Box::new(Proposed {
@@ -516,11 +516,14 @@ impl Proposed {
         match response {
             Response::Voted(vote) => self.count_vote(key, node, vote, step),
             Response::Pushed(owner, Ok(push)) => {
-                if let Some(omission) = &mut self.omission {
+                if let Some(omission) = &mut self.omission
+                    && let Some(base) = &mut omission.large_base
+                {
                     if push == Push::Stored {
-                        omission.pushed.push(owner);
+                        base.pushed.push(owner);
                     }
-                    omission.send(owner, &omission.header, step);
+                    let header = base.header.clone();
+                    omission.send(owner, &header, step);
                 }
             }
             Response::Pushed(owner, Err(error)) => drop(self.votes.fail(owner, error.reason, error.maybe_executed)),
@@ -557,14 +560,14 @@ impl Proposed {
             }
             Err(PeerError { reason, maybe_executed }) => match &mut self.omission {
                 // The owner probably lacks the values, so its vote is still outstanding.
-                Some(omission) if !maybe_executed && node != shared.id && !omission.resent.contains(&node) => {
+                Some(omission) if !maybe_executed && omission.receivers.contains(&node) => {
                     let was_delta = omission.accept.unprepared.is_some();
                     coverage::reached(if was_delta { Branch::DeltaReplaced } else { Branch::ProposalValuesResent });
-                    if let Some(base) = omission.large_base.clone().filter(|_| !omission.pushed.contains(&node)) {
-                        omission.transfer.clone().push(node, base, step);
+                    if let Some(base) = omission.large_base.as_ref().filter(|base| !base.pushed.contains(&node)) {
+                        omission.transfer.clone().push(node, base.state.clone(), step);
                     } else {
                         // The base does not help an owner that has further versions.
-                        omission.resent.push(node);
+                        omission.receivers.retain(|receiver| *receiver != node);
                         omission.send(node, &omission.accept.record, step);
                     }
                 }
