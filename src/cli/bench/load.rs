@@ -71,6 +71,8 @@ impl Args {
         match report.keys - report.written {
             0 => Ok(()),
             _ if context.output.is_json() => Err(AlreadyReported.into()),
+            // The batches that were in flight may still be applied.
+            missing if report.interrupted => bail!("interrupted; up to {missing} of {} keys are missing", report.keys),
             missing => bail!("{missing} of {} keys were not written", report.keys),
         }
     }
