@@ -84,6 +84,9 @@ pub const VIGIL_PAUSE_MIN: Duration = KEEPALIVE_PAUSE_MIN;
 pub const CLIENT_NAME_MAX: usize = 64;
 /// Maximum number of addresses of one peer.
 pub const ADDRESSES_MAX: usize = 16;
+/// Number of unanswered requests from which a client holds back further ones. A coordinator collects at most this many
+/// writes for a message, because it would otherwise wait for requests that the client is holding back.
+pub const BUSY_REQUESTS: usize = 16;
 
 // Batches, scans and backups.
 

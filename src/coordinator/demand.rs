@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::limits;
+
 /// The number of unanswered writes from which further ones wait.
 const BUSY_WRITES: usize = 2;
 /// The number of concurrent calls from which a message waits for their clients.
@@ -34,7 +36,7 @@ impl Class {
     /// Returns the number of calls from which a message no longer waits for clients.
     fn calls_wanted_max(self) -> usize {
         match self {
-            Self::Writes => 16,
+            Self::Writes => limits::BUSY_REQUESTS,
             Self::Digests => 8,
         }
     }

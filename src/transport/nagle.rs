@@ -12,10 +12,9 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::lane::Lane;
+use crate::limits::BUSY_REQUESTS;
 use crate::pending::Pending;
 
-/// The number of unanswered requests from which further ones wait.
-const BUSY_REQUESTS: usize = 8;
 /// The age from which an unanswered request no longer counts. It is a long poll, or waits for something other than a core.
 const REQUEST_AGE_MAX: Duration = Duration::from_millis(50);
 /// The longest wait. The timer rounds it up to the next millisecond.
