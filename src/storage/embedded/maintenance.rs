@@ -13,8 +13,8 @@ use tokio::time::Instant;
 use crate::embedded::core::EngineCore;
 use crate::embedded::disk::DiskFile;
 use crate::embedded::format::FIRST_FRAME_OFFSET;
-use crate::embedded::index::{Index, LogFile};
-use crate::embedded::log::Log;
+use crate::embedded::index::Index;
+use crate::embedded::log::{CurrentFile, Log};
 use crate::embedded::walk::{Evidence, ExpectedFrames};
 use crate::embedded::{key_file, preallocation};
 use crate::files::is_full;
@@ -111,11 +111,7 @@ impl EngineCore {
     /// Each session starts a new file, which on a full disk comes out of the reserve. The unused end of the previous
     /// session's file must therefore return to the reserve, although it is shorter than a regular file.
     fn add_last_spare(&self, length_max: u64) -> io::Result<()> {
-        let is_inherited = |(_, log_file): &(&u32, &LogFile)| {
-            log_file.last_trailer.is_some_and(|trailer| trailer.position.opens < self.opens)
-        };
-        let inherited = self.shared.read().files.iter().nth_back(1).filter(is_inherited).map(|(number, _)| *number);
-        if let Some(number) = inherited {
+        if let Some(&number) = self.sealed_files().last() {
             self.trim_file(number, |end| end + 2 * LAST_SPARE_MIN)?;
         }
 
@@ -142,11 +138,18 @@ impl EngineCore {
         }
     }
 
-    /// Truncates sealed files (all log files except the newest) that are less than half full. Every restart leaves such
-    /// a file. Without truncation, the file would keep its full size until it is cleaned.
+    /// Returns the numbers of the files that get no further batches, in order. They include the newest file if no next file
+    /// could be started. On a full disk, its unused end may be all that is left of the reserve.
+    fn sealed_files(&self) -> Vec<u32> {
+        let log = self.writer();
+        let current = log.current.as_ref().map(CurrentFile::number);
+        self.shared.read().files.keys().copied().filter(|number| Some(*number) != current).collect()
+    }
+
+    /// Truncates sealed files that are less than half full. Every restart leaves such a file. Without truncation, the file
+    /// would keep its full size until it is cleaned.
     pub(super) fn trim(&self) -> io::Result<()> {
-        let sealed: Vec<u32> = self.shared.read().files.keys().rev().skip(1).copied().collect();
-        sealed.into_iter().try_for_each(|number| self.trim_file(number, |end| 2 * end))
+        self.sealed_files().into_iter().rev().try_for_each(|number| self.trim_file(number, |end| 2 * end))
     }
 
     /// Truncates a sealed file after its last frame. `tolerated` maps the end of that frame to the length up to which the
@@ -173,10 +176,10 @@ impl EngineCore {
 
     /// Returns the log file with this number and the offset at which its last frame ends. Returns `None` while the log
     /// has gaps caused by corruption, because truncating could destroy bytes that an operator may still want to
-    /// salvage, and while a placeholder may still be needed.
+    /// salvage, while a loss has not been recorded, and while a placeholder may still be needed.
     fn file_to_trim(&self, log: &Log, number: u32) -> Option<(Arc<dyn DiskFile>, u64)> {
         let index = self.shared.read();
-        let can_trim = log.gaps.is_empty() && log.unconfirmed_heads.is_empty();
+        let can_trim = log.gaps.is_empty() && !log.must_mark_loss && log.unconfirmed_heads.is_empty();
         index.files.get(&number).filter(|_| can_trim).map(|log_file| (log_file.file.clone(), log_file.end))
     }
 

@@ -5,6 +5,7 @@ use rand::seq::SliceRandom;
 use super::tests::open;
 use super::*;
 use crate::contract::{contents, delete, eventually, get, put, storage_key};
+use crate::embedded::format::FileStart;
 use crate::{Engine, Health, Mutation, StoreError};
 
 const SYNCED: Durability = Durability::EveryBatch;
@@ -175,6 +176,60 @@ async fn restarts_on_a_full_disk_leave_room_for_removals() {
         let removal = engine.write_removal(engine.epoch(), vec![record(count, 1_000 - restart)], vec![60]).await;
         assert!(removal.is_ok(), "restart {restart}: {removal:?}");
     }
+}
+
+// Shortly after the length of new files has doubled, one spare file covers the whole reserve. The first restart takes that
+// file, so the second one finds no spare file.
+#[tokio::test(start_paused = true)]
+async fn restarts_on_a_full_disk_keep_a_reserve_of_one_file() {
+    const RECORDS: u32 = 100;
+    for durability in [SYNCED, Durability::Off] {
+        let disk = Disk::new([1; 32]);
+        disk.set_file_length(1 << 20);
+        let mut engine = open(&disk, durability);
+        for key in 0..RECORDS {
+            engine.write(engine.epoch(), vec![record(key, 50_000)]).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        engine.flush().await.unwrap();
+        disk.kill();
+        replace_spares(&disk, 3 << 20);
+        disk.limit_capacity(0);
+
+        for restart in 1..=4 {
+            disk.kill();
+            engine = open(&disk, durability);
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            let deleted = write_tombstones(&engine, &[restart]).await;
+            assert!(deleted.is_ok(), "restart {restart}: {deleted:?}");
+            disk.limit_capacity(0);
+        }
+        for keys in (RECORDS / 4..RECORDS).collect::<Vec<_>>().chunks(20) {
+            eventually("keys are deleted", async || write_tombstones(&engine, keys).await.is_ok()).await;
+        }
+        eventually("the store accepts writes", async || engine.health() == Health::Ok).await;
+
+        engine.flush().await.unwrap();
+        disk.power_cut();
+        let engine = open(&disk, durability);
+        assert!(!engine.has_lost_records());
+        for key in 0..RECORDS {
+            let is_deleted = (1..=4).contains(&key) || key >= RECORDS / 4;
+            let length = if is_deleted { TOMBSTONE.len() } else { 50_000 };
+            assert_eq!(get(&engine, 1, key.to_be_bytes()).await.unwrap().len(), length, "key {key}");
+        }
+    }
+}
+
+/// Replaces the unused spare files of a closed store with one file of `length`.
+fn replace_spares(disk: &Disk, length: usize) {
+    let files = &mut disk.lock().files;
+    for name in files.names() {
+        if name.ends_with(".log") && FileStart::decode(files.bytes(&name)) == FileStart::Unused {
+            files.remove(&name);
+        }
+    }
+    files.insert("000100.log", vec![0; length]);
 }
 
 #[tokio::test(start_paused = true)]
