@@ -15,7 +15,7 @@ use crate::{error, identity, tls};
 
 /// The excess of the round-trip time over its minimum from which packets count as waiting in a queue. Waking a thread on an
 /// idle core takes a few tens of microseconds.
-const QUEUEING_DELAY_MIN: Duration = Duration::from_micros(200);
+const QUEUEING_DELAY_MIN: Duration = Duration::from_micros(100);
 /// The longest minimum round-trip time at which such a queue is attributed to the processes instead of the network.
 const SHORT_RTT_MAX: Duration = Duration::from_millis(1);
 
