@@ -1,7 +1,5 @@
 //! Supplies the state that gossip publishes about this node.
 
-use std::time::Duration;
-
 use dynamomini_gossip::members::gossip::LocalState;
 use dynamomini_gossip::swim::ClusterState;
 use dynamomini_model::storage_health::StorageHealth;
@@ -17,10 +15,6 @@ impl LocalState for Core {
 
     fn storage(&self) -> StorageHealth {
         self.replica.health_status()
-    }
-
-    fn uptime(&self) -> Duration {
-        self.started.elapsed()
     }
 
     fn wait_for_storage_check(&self, deadline: Instant) -> BoxFuture<'_, ()> {

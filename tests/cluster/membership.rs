@@ -281,6 +281,25 @@ async fn later_process_with_duplicate_name_exits() {
 }
 
 #[tokio::test]
+async fn second_address_of_a_node_is_no_duplicate() {
+    let mut cluster = Cluster::start(&["--nodes", "2", "--storage", "memory"]).await;
+    wait_until_all_alive(&cluster).await;
+    cluster.stop(1).await;
+    wait_for_state(&cluster, &[0], "n2", MemberState::Left).await;
+    // The node reaches itself at the address that its peer remembers.
+    let before = cluster.field(1, "quic").to_owned();
+    let renamed = before.replace("127.0.0.1", "localhost");
+    let path = PathBuf::from(cluster.field(1, "config"));
+    let config = std::fs::read_to_string(&path).unwrap();
+    let entry = |quic: &str| format!("name = \"n2\"\nquic = \"{quic}\"");
+    assert!(config.contains(&entry(&before)), "{config}");
+    std::fs::write(&path, config.replace(&entry(&before), &entry(&renamed))).unwrap();
+    cluster.launch(1);
+    eventually("n1 connects to the new address", async || is_connected(&cluster, 0, "n2", &renamed).await).await;
+    wait_for_state(&cluster, &[0], "n2", MemberState::Alive).await;
+}
+
+#[tokio::test]
 async fn different_clusters_never_merge() -> Result<(), ClientError> {
     let cluster = Cluster::start(&["--nodes", "2"]).await;
     let unrelated = Cluster::start(&["--nodes", "1"]).await;

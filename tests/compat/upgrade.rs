@@ -233,3 +233,31 @@ async fn features_work_in_a_mixed_cluster() {
         stream_data::check_large_changes(&cluster, node).await;
     }
 }
+
+#[tokio::test]
+async fn duplicate_of_a_released_node_exits() {
+    let cluster = Cluster::start_from(previous_program(), &SETTINGS).await;
+    cluster.wait_until_connected().await;
+    let certs = cluster.dir().join("certs");
+    let settings = [
+        "cluster.name=dev".to_owned(),
+        format!("cluster.seeds={}", cluster.field(0, "quic")),
+        "node.name=n2".to_owned(),
+        format!("node.data_dir={}", cluster.dir().join("duplicate").display()),
+        "listen.quic=127.0.0.1:0".to_owned(),
+        "listen.gossip=127.0.0.1:0".to_owned(),
+        "listen.admin=127.0.0.1:0".to_owned(),
+        format!("tls.ca={}", certs.join("ca.crt").display()),
+        format!("tls.cert={}", certs.join("n2.crt").display()),
+        format!("tls.key={}", certs.join("n2.key").display()),
+    ];
+    let mut duplicate = command(program_path(), &["node"]);
+    for setting in &settings {
+        duplicate.args(["--set", setting]);
+    }
+
+    let logged = stderr(&output(duplicate).await);
+    assert!(logged.contains("another process is running as node n2"), "{logged}");
+    assert!(!logged.contains("member n1 alive"), "the duplicate has started to gossip: {logged}");
+    cluster.wait_until_connected().await;
+}

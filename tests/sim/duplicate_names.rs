@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use dynamomini::client::PutOptions;
 use dynamomini::storage::Durability;
+use dynamomini::wire::gossip::MemberState;
 
 use crate::cluster::{Cluster, Setup};
 use crate::network::Conditions;
@@ -57,4 +58,51 @@ fn member_stays_although_duplicate_cannot_reach_it() {
         let ahead_ms = if seed % 2 == 0 { HOUR_MS } else { 0 };
         simulate(seed, 0.1, move |simulation| scenario(simulation, ahead_ms, false));
     }
+}
+
+/// Starts node `number`, and a duplicate of it as soon as the other nodes report that node as alive. The duplicate must
+/// exit before it starts to gossip. Otherwise it would take over the node's work, and could then win the conflict.
+async fn duplicate_after_start(mut cluster: Cluster, number: usize) {
+    let name = format!("n{number}");
+    cluster.start_node(number).await;
+    let deadline = cluster.simulation.elapsed() + TIMEOUT;
+    for observer in [1, 2] {
+        while cluster.member_states(observer).await.get(&name) != Some(&MemberState::Alive) {
+            assert!(cluster.simulation.elapsed() < deadline, "n{observer} does not report {name} as alive");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    cluster.start_duplicate(number, DUPLICATE).await;
+    assert!(cluster.yields_within(DUPLICATE, TIMEOUT).await, "the duplicate kept running");
+    assert!(cluster.node(DUPLICATE).members().await.is_err(), "the duplicate has started to gossip");
+    cluster.stop(DUPLICATE).await;
+    assert!(!cluster.yields_within(number, TIMEOUT).await, "the earlier process decided to exit");
+}
+
+#[test]
+fn duplicate_of_new_process_exits_at_startup() {
+    simulate(20, 0.1, |simulation| async {
+        let mut cluster = Cluster::start(simulation, Conditions::default(), 3).await;
+        cluster.stop(3).await;
+        duplicate_after_start(cluster, 3).await;
+    });
+}
+
+#[test]
+fn duplicate_of_node_outside_layout_exits_at_startup() {
+    simulate(21, 0.1, |simulation| async {
+        let cluster = Cluster::start(simulation, Conditions::default(), 2).await;
+        duplicate_after_start(cluster, 3).await;
+    });
+}
+
+#[test]
+fn duplicate_exits_at_startup_over_slow_link() {
+    simulate(22, 0.1, |simulation| async {
+        let conditions = Conditions { latency: Duration::from_millis(160), ..Conditions::default() };
+        let mut cluster = Cluster::start(simulation, conditions, 3).await;
+        cluster.stop(3).await;
+        duplicate_after_start(cluster, 3).await;
+    });
 }

@@ -73,10 +73,10 @@ pub(crate) async fn run(local_state: Arc<dyn LocalState>, gossip: Arc<Gossip>, p
     }
 }
 
-/// Returns `true` if this process may use the node's name. If an older process is already using the name, signals the
+/// Returns `true` if this process may use the node's name. If another process is already using the name, signals the
 /// local node to exit and returns `false`.
 async fn claim_name(local_state: &dyn LocalState, gossip: &Gossip, quic: &str) -> bool {
-    let Some(other) = name_conflict::find(local_state, gossip, quic).await else {
+    let Some(other) = name_conflict::find(gossip, quic).await else {
         gossip.name_checked.cancel();
         // A name conflict may still be discovered later. Which process exits then depends on the storage health in each
         // process's member record. Wait for the storage check, so that this process's first record already has the

@@ -62,7 +62,7 @@ impl Gossip {
         self.views.latest().others().any(|peer| self.peers.snapshot(peer).is_connected())
     }
 
-    fn hello(&self, want_all: bool) -> Hello {
+    pub(super) fn hello(&self, want_all: bool) -> Hello {
         let address = *self.address.lock();
         let keyring = self.keys.current().encode();
 
@@ -146,9 +146,9 @@ impl Gossip {
 
     /// Handles a handshake request and returns the response.
     pub(crate) fn handle_hello(&self, name: &NodeName, node: NodeId, hello: &Hello) -> Result<Hello, ServeError> {
+        // The check for a duplicate name only needs the process ID. Its sender must not be mistaken for a peer.
         if *name == self.name {
-            let message = format!("this node is also named {name}: two processes share one name and certificate");
-            return Err(ServeError::Forbidden(message));
+            return Ok(self.hello(false));
         }
 
         self.apply_hello(node, name, hello)?;

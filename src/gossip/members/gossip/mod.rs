@@ -127,9 +127,6 @@ pub trait LocalState: Send + Sync {
     /// Returns the health of the store.
     fn storage(&self) -> StorageHealth;
 
-    /// Returns the time since the process started.
-    fn uptime(&self) -> Duration;
-
     /// Waits until the node has determined whether its store was rolled back, or until `deadline`.
     fn wait_for_storage_check(&self, deadline: Instant) -> BoxFuture<'_, ()>;
 }
@@ -158,7 +155,7 @@ pub struct Gossip {
     keys_discarded: Notify,
     /// Set once the local address is resolved and the driver is processing commands.
     pub running: CancellationToken,
-    /// Set once the startup check has found no older process with this node's name.
+    /// Set once the startup check has found no other process with this node's name.
     pub name_checked: CancellationToken,
     /// Set when this process has lost a name conflict and must exit.
     pub lost_name_conflict: CancellationToken,
