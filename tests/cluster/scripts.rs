@@ -92,13 +92,18 @@ async fn atomic_script_outlasts_the_request_timeout() {
 #[tokio::test]
 async fn info_has_the_figures_of_the_process() {
     let cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
-    let info = Connection::new(TcpStream::connect(cluster.field(0, "redis")).await.unwrap()).call("INFO").await;
-    let Reply::Bulk(text) = info else { panic!("{info}") };
-    let text = String::from_utf8_lossy(&text);
-    let number = |name: &str| -> f64 {
-        let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-        value.unwrap_or_else(|| panic!("{name} is missing")).parse().unwrap()
-    };
-    assert!(number("used_memory_peak") >= number("used_memory") && number("mem_fragmentation_ratio") > 0.0);
-    assert!(number("used_cpu_sys") + number("used_cpu_user") > 0.0);
+    let mut redis = Connection::new(TcpStream::connect(cluster.field(0, "redis")).await.unwrap());
+    // The kernel counts CPU time in ticks of 10 ms, and a node can start in less time.
+    eventually("the node reports CPU time", async || {
+        let info = redis.call("INFO").await;
+        let Reply::Bulk(text) = info else { panic!("{info}") };
+        let text = String::from_utf8_lossy(&text);
+        let number = |name: &str| -> f64 {
+            let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+            value.unwrap_or_else(|| panic!("{name} is missing")).parse().unwrap()
+        };
+        assert!(number("used_memory_peak") >= number("used_memory") && number("mem_fragmentation_ratio") > 0.0);
+        number("used_cpu_sys") + number("used_cpu_user") > 0.0
+    })
+    .await;
 }
