@@ -16,7 +16,7 @@ const LEAVE_DURATION: Duration = Duration::from_millis(1_500);
 
 /// Returns whether the local process loses a name conflict with another process. If the store of exactly one process is
 /// still catching up, that process loses, because it lacks the member's data. In all other cases, the process with the
-/// higher process ID loses. Both processes reach the same decision.
+/// higher process ID loses. Given the same two records, both processes reach the same decision.
 fn yields(own: &Record, other: &Record) -> bool {
     let is_catching_up = |record: &Record| record.storage == StorageHealth::CatchingUp;
     match (is_catching_up(own), is_catching_up(other)) {
