@@ -715,13 +715,12 @@ impl ConnectionShared {
     }
 
     fn deliver(&self, replies: &mut Vec<(u64, Status, Bytes)>) {
-        if replies.is_empty() {
-            return;
-        }
+        // IDs are ordered by time.
+        let Some(newest) = replies.iter().map(|(id, _, _)| *id).max() else { return };
         self.answered.store(true, Ordering::Relaxed);
         self.counters.frames_received.count(replies.len());
         self.counters.replies_late.count(self.pending.complete(replies));
-        self.nagle.on_replies();
+        self.nagle.on_replies(self.pending.age(newest));
     }
 
     /// Reads a reply that was too large for a lane from its unidirectional stream. If the caller stops waiting, the stream

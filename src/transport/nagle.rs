@@ -6,6 +6,7 @@
 //! Waiting pays only if the requests would otherwise wait for a core. QUIC's round-trip time shows that: it includes the time
 //! for which packets wait for either process, but not the time that a request spends on a disk or at other nodes.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -17,6 +18,9 @@ use crate::pending::Pending;
 
 /// The age from which an unanswered request no longer counts. It is a long poll, or waits for something other than a core.
 const REQUEST_AGE_MAX: Duration = Duration::from_millis(50);
+/// The longest response time at which requests wait. Slower replies come from a distant site or a slow disk, and would
+/// seldom end a wait.
+const RESPONSE_TIME_MAX: Duration = Duration::from_millis(10);
 /// The longest wait. The timer rounds it up to the next millisecond.
 const DELAY_MAX: Duration = Duration::from_millis(4);
 
@@ -24,11 +28,13 @@ const DELAY_MAX: Duration = Duration::from_millis(4);
 #[derive(Default)]
 pub(crate) struct Nagle {
     replied: Notify,
+    has_slow_replies: AtomicBool,
 }
 
 impl Nagle {
-    /// Records that replies have arrived.
-    pub(crate) fn on_replies(&self) {
+    /// Records that replies have arrived, the fastest of them after `response_time`.
+    pub(crate) fn on_replies(&self, response_time: Duration) {
+        self.has_slow_replies.store(response_time > RESPONSE_TIME_MAX, Ordering::Relaxed);
         self.replied.notify_waiters();
     }
 
@@ -36,7 +42,7 @@ impl Nagle {
     pub(crate) async fn wait(&self, lane: &Lane, pending: &Pending, has_queueing_delay: impl FnOnce() -> bool) {
         // The requests that are still in the lane are pending too.
         let is_busy = || pending.has_recent(BUSY_REQUESTS + lane.queued_frames(), REQUEST_AGE_MAX);
-        if !is_busy() || !has_queueing_delay() {
+        if self.has_slow_replies.load(Ordering::Relaxed) || !is_busy() || !has_queueing_delay() {
             return;
         }
 
@@ -98,6 +104,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn nothing_waits_while_replies_are_slow() {
+        let (nagle, lane, pending) = (Nagle::default(), Lane::new(Arc::default()), Pending::new(Instant::now()));
+        let _tickets = register(&pending, BUSY_REQUESTS);
+        nagle.on_replies(2 * RESPONSE_TIME_MAX);
+        assert!(nagle.wait(&lane, &pending, || true).now_or_never().is_some());
+
+        nagle.on_replies(RESPONSE_TIME_MAX);
+        assert!(nagle.wait(&lane, &pending, || true).now_or_never().is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn wait_ends_with_a_reply_or_after_the_maximum_delay() {
         let (nagle, lane, pending) = (Nagle::default(), Lane::new(Arc::default()), Pending::new(Instant::now()));
         let tickets = register(&pending, BUSY_REQUESTS);
@@ -107,7 +124,7 @@ mod tests {
 
         let reply = async {
             pending.complete(&mut vec![(tickets[0].id, Status::Done, Bytes::new())]);
-            nagle.on_replies();
+            nagle.on_replies(DELAY_MAX);
         };
         tokio::join!(biased; nagle.wait(&lane, &pending, || true), reply);
         assert_eq!(started.elapsed(), DELAY_MAX);

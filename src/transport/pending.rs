@@ -127,6 +127,11 @@ impl Pending {
         oldest.is_some_and(|id| transit::age(*id, state.started) < age_max)
     }
 
+    /// Returns the time since the request with this ID was registered.
+    pub(crate) fn age(&self, id: u64) -> Duration {
+        transit::age(id, self.lock().started)
+    }
+
     /// Returns the number of pending requests.
     pub(crate) fn len(&self) -> usize {
         self.lock().replies.len()
