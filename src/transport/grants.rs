@@ -190,7 +190,9 @@ impl Grants {
 
     /// Returns whether the operation is allowed on this key.
     pub fn allows(&self, permission: Permission, namespace: &Namespace, key: &[u8]) -> bool {
-        self.0.iter().any(|grant| grant.covers(permission, namespace) && key.starts_with(&grant.prefix))
+        // An empty prefix is tested separately, because `memcmp` is slow for the dangling pointer of an empty vector.
+        let has_prefix = |prefix: &[u8]| prefix.is_empty() || key.starts_with(prefix);
+        self.0.iter().any(|grant| grant.covers(permission, namespace) && has_prefix(&grant.prefix))
     }
 
     /// Returns whether the operation is allowed on at least one key of any namespace.
