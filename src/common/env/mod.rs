@@ -15,6 +15,7 @@ mod idle;
 mod jobs;
 #[cfg(feature = "server")]
 mod pool;
+mod signal;
 #[cfg(feature = "server")]
 mod threads;
 #[cfg(feature = "server")]
@@ -39,7 +40,6 @@ use rand::rngs::StdRng;
 pub use threads::BlockingThreads;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
-use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 #[cfg(feature = "server")]
 pub use workers::WorkerError;
@@ -48,6 +48,7 @@ pub use workers::Workers;
 
 use crate::env::idle::PollState;
 use crate::env::jobs::Jobs;
+use crate::env::signal::Signal;
 use crate::hash_map::{HashKey, HashMap, HashSet};
 use crate::meter::micros;
 
@@ -133,8 +134,8 @@ pub struct Env {
     /// A moving average of the time from the end of blocking work until its caller runs, in microseconds.
     scheduling_delay_us: Arc<AtomicU64>,
     tasks: TaskTracker,
-    stop: CancellationToken,
-    kill: CancellationToken,
+    stop: Signal,
+    kill: Signal,
 }
 
 impl std::fmt::Debug for Env {
@@ -158,8 +159,8 @@ impl Env {
             jobs: Arc::default(),
             scheduling_delay_us: Arc::default(),
             tasks: TaskTracker::new(),
-            stop: CancellationToken::new(),
-            kill: CancellationToken::new(),
+            stop: Signal::default(),
+            kill: Signal::default(),
         }
     }
 
@@ -173,8 +174,8 @@ impl Env {
             jobs: self.jobs.clone(),
             scheduling_delay_us: self.scheduling_delay_us.clone(),
             tasks: TaskTracker::new(),
-            stop: self.stop.child_token(),
-            kill: self.kill.child_token(),
+            stop: self.stop.child(),
+            kill: self.kill.child(),
         }
     }
 
@@ -188,7 +189,7 @@ impl Env {
 
     /// Like `spawn`, for a task that is already boxed.
     pub fn spawn_boxed(&self, name: &'static str, task: BoxTask) {
-        let killed = self.kill.clone().run_until_cancelled_owned(task).map(move |finished| {
+        let killed = self.kill.clone().run_until_raised(task).map(move |finished| {
             if finished.is_none() {
                 tracing::debug!(target: LOG_TARGET, task = name, "task aborted at shutdown");
             }
@@ -201,7 +202,7 @@ impl Env {
     pub fn job(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
         let work: BoxTask = Box::pin(work);
         let work = self.jobs.run(name, work);
-        self.spawn(name, self.stop.clone().run_until_cancelled_owned(work).map(drop));
+        self.spawn(name, self.stop.clone().run_until_raised(work).map(drop));
     }
 
     /// Counts the busy time and the failures of `work` towards the job called `name`. Use this for a part of a job that
@@ -334,7 +335,7 @@ impl Env {
 
     /// Waits until this scope is signalled to stop.
     pub async fn stopped(&self) {
-        self.stop.cancelled().await;
+        self.stop.raised().await;
     }
 
     /// Runs `work` until it completes or this scope is signalled to stop.
@@ -348,12 +349,12 @@ impl Env {
 
     /// Returns whether this scope has been signalled to stop.
     pub fn is_stopping(&self) -> bool {
-        self.stop.is_cancelled()
+        self.stop.is_raised()
     }
 
     /// Signals the tasks of this scope to stop, without waiting for them.
     pub fn stop(&self) {
-        self.stop.cancel();
+        self.stop.raise();
         self.tasks.close();
     }
 
@@ -365,7 +366,7 @@ impl Env {
             return 0;
         }
         let remaining = self.tasks.len();
-        self.kill.cancel();
+        self.kill.raise();
         self.tasks.wait().await;
         remaining
     }
