@@ -39,6 +39,7 @@ mod output;
 mod parse;
 mod pubsub;
 mod rate_limit;
+mod running;
 mod scope;
 mod script_state;
 mod sentinel;

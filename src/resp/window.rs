@@ -19,9 +19,8 @@ use dynamomini_commands::reply::{CommandError, CommandResult, Reply};
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_node::Receipt;
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
 use tokio::time::Instant;
 
 use crate::budget::MemoryBudget;
@@ -29,6 +28,7 @@ use crate::call::Call;
 use crate::dispatch::Started;
 use crate::late::Arrival;
 use crate::order::Claim;
+use crate::running::RunningSet;
 use crate::scope::{CommandScope, GRANTS_CHANGED};
 use crate::series::Eligibility;
 use crate::server::Server;
@@ -151,7 +151,7 @@ pub(super) struct Window {
     oldest: u64,
     /// The number of slots in [`Stage::Queued`].
     queued_count: usize,
-    running: FuturesUnordered<Task>,
+    running: RunningSet<Task>,
     /// The latest time at which a command or series has failed for lack of a quorum or of time.
     latest_failure: Option<Instant>,
 }
@@ -164,7 +164,7 @@ impl Window {
             slots: VecDeque::new(),
             oldest: 0,
             queued_count: 0,
-            running: FuturesUnordered::new(),
+            running: RunningSet::new(),
             latest_failure: None,
         }
     }
@@ -284,7 +284,7 @@ impl Window {
         poll_fn(|context| {
             let mut has_progressed = false;
             while !self.slots.front().is_some_and(Slot::is_completed) {
-                let Poll::Ready(Some(completion)) = self.running.poll_next_unpin(context) else {
+                let Poll::Ready(completion) = self.running.poll_completed(context) else {
                     return if has_progressed && self.queued_count > 0 { Poll::Ready(None) } else { Poll::Pending };
                 };
                 self.record(completion);
