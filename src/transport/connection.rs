@@ -715,7 +715,7 @@ impl ConnectionShared {
     }
 
     fn deliver(&self, replies: &mut Vec<(u64, Status, Bytes)>) {
-        // IDs are ordered by time.
+        // Request IDs grow with time, so the largest ID belongs to the request that was answered fastest.
         let Some(newest) = replies.iter().map(|(id, _, _)| *id).max() else { return };
         self.answered.store(true, Ordering::Relaxed);
         self.counters.frames_received.count(replies.len());

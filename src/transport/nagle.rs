@@ -18,8 +18,8 @@ use crate::pending::Pending;
 
 /// The age from which an unanswered request no longer counts. It is a long poll, or waits for something other than a core.
 const REQUEST_AGE_MAX: Duration = Duration::from_millis(50);
-/// The longest response time at which requests wait. Slower replies come from a distant site or a slow disk, and would
-/// seldom end a wait.
+/// The response time above which requests are sent without waiting. Such slow replies come from a distant site or a slow
+/// disk, and would seldom arrive before [`DELAY_MAX`] has passed.
 const RESPONSE_TIME_MAX: Duration = Duration::from_millis(10);
 /// The longest wait. The timer rounds it up to the next millisecond.
 const DELAY_MAX: Duration = Duration::from_millis(4);
@@ -105,7 +105,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn nothing_waits_while_replies_are_slow() {
-        let (nagle, lane, pending) = (Nagle::default(), Lane::new(Arc::default()), Pending::new(Instant::now()));
+        let nagle = Nagle::default();
+        let lane = Lane::new(Arc::default());
+        let pending = Pending::new(Instant::now());
         let _tickets = register(&pending, BUSY_REQUESTS);
         nagle.on_replies(2 * RESPONSE_TIME_MAX);
         assert!(nagle.wait(&lane, &pending, || true).now_or_never().is_some());
