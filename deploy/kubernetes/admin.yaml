@@ -40,7 +40,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: admin
-          image: registry.example.org/dynamomini:0.5.0
+          image: registry.example.org/dynamomini:0.6.0
           command: [sleep, infinity]
           env:
             - {name: DYNAMOMINI_CLIENT_CLUSTER_NAME, value: shop}

@@ -113,7 +113,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: dynamomini}
       containers:
         - name: node
-          image: registry.example.org/dynamomini:0.5.0
+          image: registry.example.org/dynamomini:0.6.0
           args: [node, --config, /etc/dynamomini/node.toml]
           env:
             - name: POD_NAME
