@@ -43,8 +43,8 @@
 //! | Monitor the client | [`Client::metrics`](client::Client::metrics), and `tracing` [spans](client#observability) |
 //! | Inspect and administer the cluster | [`Client`](client::Client) methods and the types in [`cluster`] |
 //!
-//! The API documented here stays compatible in later releases. Modules that are public but undocumented are internal
-//! and may change in any release.
+//! A program that uses the API documented here also works with the next release. Deprecated items, and modules that are
+//! public but undocumented, may change in any release.
 
 #![deny(missing_docs, rustdoc::private_intra_doc_links)]
 

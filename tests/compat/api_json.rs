@@ -4,7 +4,7 @@
 //! module links those descriptions: it gives every item a unique ID, and points each reference at the item's definition.
 //! The root crate's module stays the root, so an item has a path only if `dynamomini` exports it under that path.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use serde_json::{Map, Value};
@@ -27,12 +27,12 @@ const ID_STRIDE: u64 = CRATES.len() as u64 + 1;
 /// The keys whose numbers are item IDs.
 const ID_KEYS: [&str; 8] = ["id", "parent", "items", "fields", "tuple", "variants", "impls", "implementations"];
 
-/// Returns the linked JSON of the library with only the `client` feature.
+/// Returns the linked JSON of the library with only the `json` feature, which includes `client`.
 pub(crate) fn generate() -> Value {
     let names: Vec<&str> = [ROOT].into_iter().chain(CRATES.map(|(name, _)| name)).collect();
     let packages: Vec<String> = names.iter().map(|name| format!("--package={}", name.replace('_', "-"))).collect();
     let mut arguments =
-        vec!["doc", "--locked", "--quiet", "--no-deps", "--lib", "--no-default-features", "--features=client"];
+        vec!["doc", "--locked", "--quiet", "--no-deps", "--lib", "--no-default-features", "--features=json"];
     arguments.extend(packages.iter().map(String::as_str));
     let rustdoc = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compat/rustdoc");
     cargo(&arguments, &[("RUSTDOC", &rustdoc)]);
@@ -44,12 +44,15 @@ pub(crate) fn generate() -> Value {
     link(&names.iter().map(read).collect::<Vec<Value>>())
 }
 
-/// Removes the items that the crates below the root mark with `#[doc(hidden)]`, because they are public only for other
-/// crates. The root crate hides whole modules, some of whose types are stable, so its items stay.
-pub(crate) fn remove_hidden_items(json: &mut Value) {
-    json["index"].as_object_mut().unwrap().retain(|id, item| {
-        let is_in_root_crate = id.parse::<u64>().unwrap().is_multiple_of(ID_STRIDE);
-        is_in_root_crate || !item["attrs"].to_string().contains("doc(hidden)")
+/// Removes the hidden and the deprecated items, and their re-exports. The next release may change or delete them.
+pub(crate) fn remove_unstable_items(json: &mut Value) {
+    let is_unstable =
+        |item: &Value| item["attrs"].to_string().contains("doc(hidden)") || !item["deprecation"].is_null();
+    let unstable: BTreeSet<u64> =
+        entries(&json["index"]).filter(|(_, item)| is_unstable(item)).map(|(id, _)| id).collect();
+    json["index"].as_object_mut().unwrap().retain(|_, item| {
+        let reexported = item["inner"]["use"]["id"].as_u64();
+        !is_unstable(item) && !reexported.is_some_and(|id| unstable.contains(&id))
     });
 }
 

@@ -1,4 +1,4 @@
-//! Current nodes serve the clients of every release, and send them only replies that they can decode.
+//! Current nodes serve the clients of the previous release, and send them only replies that they can decode.
 //!
 //! The requests are encoded with the current types, or replayed as the release recorded them. `messages` checks that
 //! both encodings are the same.
@@ -10,7 +10,6 @@ use dynamomini::version::RequestId;
 use dynamomini::wire::blob::{self, Blob};
 use dynamomini::wire::catalog::CatalogRequest;
 use dynamomini::wire::error::ServeError;
-use dynamomini::wire::fields;
 use dynamomini::wire::layout::LayoutRequest;
 use dynamomini::wire::properties::Callers;
 use dynamomini::wire::rpc::{
@@ -22,9 +21,7 @@ use serde_json::Value;
 use crate::messages::recorded;
 use crate::processes::{Cluster, program_path};
 use crate::raw::Lane;
-use crate::released::{Release, run, test_each_release};
-
-test_each_release!(released_client_is_served);
+use crate::released::{PREVIOUS_PROTOCOL, run};
 
 /// Collects the names of the enum variants in a message. In JSON, they are the keys and strings that are one
 /// capitalized word.
@@ -47,39 +44,36 @@ fn variants(reply: &Reply) -> BTreeSet<String> {
     found
 }
 
-/// A connection to one node that speaks the protocol of a release.
-pub(crate) struct ReleasedClient<'a> {
-    release: &'a Release,
+/// A connection to one node that speaks the protocol of the previous release.
+pub(crate) struct ReleasedClient {
     lane: Lane,
     /// The enum variants that the release can decode.
     known_variants: BTreeSet<String>,
     last_request: RequestId,
 }
 
-impl<'a> ReleasedClient<'a> {
-    pub(crate) async fn connect(release: &'a Release, cluster: &Cluster, node: usize) -> Self {
-        let replies = recorded(release, "reply");
+impl ReleasedClient {
+    pub(crate) async fn connect(cluster: &Cluster, node: usize) -> Self {
+        let replies = recorded("reply");
         Self {
-            release,
-            lane: Lane::open(release, cluster, node).await,
+            lane: Lane::open(cluster, node).await,
             known_variants: replies.iter().flat_map(|reply| variants(&blob::decode(reply).unwrap())).collect(),
-            last_request: RequestId { client: u64::from(release.protocol) * 100 + node as u64, sequence: 0 },
+            last_request: RequestId { client: 500 + node as u64, sequence: 0 },
         }
     }
 
     /// Sends an encoded request, and asserts that the release could decode the reply.
     async fn send_encoded(&mut self, request: &[u8]) -> Reply {
         let frame = self.lane.request(request).await;
-        // A release that has optional fields ignores those that it does not know. Earlier releases reject all of them.
-        let has_optional_fields = self.release.protocol >= u16::from(fields::PROTOCOL);
-        let reply = if has_optional_fields { Reply::decode(&frame) } else { blob::decode(&frame) }.unwrap();
+        // The release ignores the optional fields that it does not know.
+        let reply = Reply::decode(&frame).unwrap();
         let unknown = &variants(&reply) - &self.known_variants;
-        assert!(unknown.is_empty(), "{} cannot decode {unknown:?} in {reply:?}", self.release.name);
+        assert!(unknown.is_empty(), "the release cannot decode {unknown:?} in {reply:?}");
         reply
     }
 
     async fn send(&mut self, request: Request) -> Reply {
-        assert!(u16::from(request.protocol()) <= self.release.protocol, "{request:?}");
+        assert!(request.protocol() <= PREVIOUS_PROTOCOL, "{request:?}");
         self.send_encoded(&postcard::to_stdvec(&Traced::untraced(request)).unwrap()).await
     }
 
@@ -106,7 +100,7 @@ impl<'a> ReleasedClient<'a> {
         let mut values: Vec<&str> =
             read.siblings.iter().map(|sibling| str::from_utf8(&sibling.value).unwrap()).collect();
         values.sort_unstable();
-        assert_eq!(values, expected, "{}", self.release.name);
+        assert_eq!(values, expected);
         read
     }
 
@@ -166,22 +160,19 @@ impl<'a> ReleasedClient<'a> {
         let seen = self.read(&get, &["left", "right"]).await.context;
         let merged = self.put(&get, Some("merged"), &seen, Some(Condition::IfCurrent));
         self.write(Request::Put(merged)).await.unwrap();
-        let mut seen = self.read(&get, &["merged"]).await.context;
+        self.read(&get, &["merged"]).await;
 
-        if self.release.protocol >= 2 {
-            let set = self.put(&get, Some("set"), &blind, None);
-            self.write(Request::Set(set)).await.unwrap();
-            self.read(&get, &["set"]).await;
+        let set = self.put(&get, Some("set"), &blind, None);
+        self.write(Request::Set(set)).await.unwrap();
+        self.read(&get, &["set"]).await;
 
-            let (put, expires_at) = (self.put(&get, Some("expiring"), &blind, None), Some(4_000_000_000_000));
-            self.write(Request::Until(ExpiringPutRequest { put, replaces: true, expires_at })).await.unwrap();
-            let read = self.read(&get, &["expiring"]).await;
-            assert_eq!(read.siblings[0].expires_at, expires_at);
-            seen = read.context;
-        }
+        let (put, expires_at) = (self.put(&get, Some("expiring"), &blind, None), Some(4_000_000_000_000));
+        self.write(Request::Until(ExpiringPutRequest { put, replaces: true, expires_at })).await.unwrap();
+        let read = self.read(&get, &["expiring"]).await;
+        assert_eq!(read.siblings[0].expires_at, expires_at);
 
         assert_eq!(self.scan(&get).await, [key]);
-        let delete = self.put(&get, None, &seen, None);
+        let delete = self.put(&get, None, &read.context, None);
         self.write(Request::Put(delete)).await.unwrap();
         self.read(&get, &[]).await;
     }
@@ -205,7 +196,7 @@ impl<'a> ReleasedClient<'a> {
     /// Replays the release's recorded client requests. Their arguments are arbitrary, so many of them are invalid.
     async fn replay(&mut self) {
         let mut served = 0;
-        for encoded in recorded(self.release, "request") {
+        for encoded in recorded("request") {
             let request = blob::decode::<Traced>(&encoded).unwrap().request;
             // Arbitrary changes would break the cluster, for example by adding nodes with made-up addresses.
             let is_change = matches!(
@@ -227,14 +218,15 @@ impl<'a> ReleasedClient<'a> {
     }
 }
 
-async fn released_client_is_served(release: &Release) {
+#[tokio::test]
+async fn released_client_is_served() {
     // The requests are not retried, so a busy machine must not make them time out.
     let settings =
         ["--set=cluster.partitions=16", "--set=timeouts.replica_ms=10000", "--set=timeouts.request_ms=25000"];
     let cluster = Cluster::start(&[&["--storage", "memory", "--"][..], &settings].concat()).await;
     run(program_path(), &cluster.client_config(), &["namespace", "create", "later"]).await;
 
-    let mut client = ReleasedClient::connect(release, &cluster, 0).await;
+    let mut client = ReleasedClient::connect(&cluster, 0).await;
     client.read_and_write("default").await;
     client.read_and_write("later").await;
     client.replay().await;

@@ -1,13 +1,14 @@
 //! Data and backups written by each release: the current program must read all of it and be able to modify it.
 //!
-//! The archive `data.tar.xz` of a release has these directories. Each also has a file `written_at`, with the Unix time
-//! at which the release began to write the [data set](crate::data_set).
+//! The archive `data.tar.xz` of a release has these directories. Those with the [data set](crate::data_set) also have a
+//! file `written_at`, with the Unix time at which the release began to write it.
 //!
 //! | Directory | Contents |
 //! |---|---|
 //! | `embedded/c` | The directory of `dynamomini dev`. n3 was killed before the last writes, so n1 and n2 have hints. From 0.3.0 on, they were killed right after a transaction. From 0.4.0 on, they had unfinished large changes, and the logs have been cleaned. |
 //! | `redis/c` | The same with the Redis storage engine, but shut down cleanly and without the last writes. |
 //! | `backup/backup` | A full backup, and an incremental backup that adds one key. Release d87af99 had no backups. |
+//! | `founder/c` | From 0.5.0 on, a [single node that has founded its cluster with a token](crate::founder_data). |
 //!
 //! The program of the previous release also writes the data set during the tests, with more cases than the archives
 //! have.
@@ -23,8 +24,8 @@ use tokio::sync::Mutex;
 
 use crate::data_set::{self, Expected, NAMESPACE_SETTING};
 use crate::processes::{Cluster, eventually, has_redis, output, program_path, stderr};
-use crate::released::{B06A88B, PREVIOUS, Release, previous_program, run, test_each_release};
-use crate::{lists, stream_data};
+use crate::released::{B06A88B, PREVIOUS, Release, V0_5_0, previous_program, run, test_each_release};
+use crate::{founder_data, lists, or_map_data, stream_data};
 
 const ARCHIVE: &str = "data.tar.xz";
 const WRITTEN_AT: &str = "written_at";
@@ -56,9 +57,14 @@ async fn tar(dir: &Path, release: &Release, arguments: &[&str]) {
     assert!(result.status.success(), "{}", stderr(&result));
 }
 
-/// Extracts the contents of one directory of a release's archive, and returns the data that they must hold.
-async fn extract<'a>(release: &'a Release, name: &str, into: &Path) -> Expected<'a> {
+/// Extracts the contents of one directory of a release's archive.
+async fn unpack(release: &Release, name: &str, into: &Path) {
     tar(into, release, &["--extract", "--no-same-owner", "--strip-components=1", name]).await;
+}
+
+/// Like [`unpack`], for a directory with the data set. Returns the data that it must hold.
+async fn extract<'a>(release: &'a Release, name: &str, into: &Path) -> Expected<'a> {
+    unpack(release, name, into).await;
     let seconds = std::fs::read_to_string(into.join(WRITTEN_AT)).unwrap().trim().parse().unwrap();
     Expected::new(release, Duration::from_secs(seconds))
 }
@@ -105,6 +111,9 @@ async fn check_store(release: &Release, mut cluster: Cluster, mut expected: Expe
     if release.has_streams {
         stream_data::check_keyspace_events(&cluster).await;
     }
+    if release.has_or_map {
+        or_map_data::check_update(&cluster).await;
+    }
 }
 
 /// Restores the backups in `dir` into an empty cluster, and checks the data.
@@ -149,6 +158,25 @@ async fn backup_is_restorable(release: &Release) {
     let value = if release.name == B06A88B.name { "only in the incremental backup" } else { INCREMENT[1] };
     expected.add(INCREMENT[0], value);
     check_backup(&dir.path().join("backup"), expected).await;
+}
+
+/// Returns the stopped cluster of the archived founder.
+async fn archived_founder() -> Cluster {
+    let cluster = Cluster::stopped(program_path());
+    unpack(&V0_5_0, "founder", cluster.dir().parent().unwrap()).await;
+    cluster
+}
+
+#[tokio::test]
+async fn founder_file_is_readable() {
+    let _ports = ARCHIVED_PORTS.lock().await;
+    founder_data::check_growth(archived_founder().await).await;
+}
+
+#[tokio::test]
+async fn founding_token_is_accepted() {
+    let _ports = ARCHIVED_PORTS.lock().await;
+    founder_data::check_token(archived_founder().await).await;
 }
 
 /// Writes the data set with `program`. Returns the running cluster, and the time of the first write.
@@ -227,10 +255,18 @@ async fn record_archive() {
     let stored = create("backup");
     save_time(&stored, write_backup(previous_program(), &stored.join("backup")).await);
 
+    let mut founder = founder_data::write(previous_program()).await;
+    stop(&mut founder).await;
+    std::fs::rename(founder.dir(), create("founder").join("c")).unwrap();
+
     // `dev` writes these files again at each start.
     let skipped =
         ["node.log", "redis.log", "redis.conf", "*.toml", "cluster.json"].map(|name| format!("--exclude={name}"));
     let skipped = skipped.each_ref().map(String::as_str);
-    tar(dir.path(), PREVIOUS, &[&["--create", "--sparse"][..], &skipped, &["backup", "embedded", "redis"]].concat())
-        .await;
+    tar(
+        dir.path(),
+        PREVIOUS,
+        &[&["--create", "--sparse"][..], &skipped, &["backup", "embedded", "founder", "redis"]].concat(),
+    )
+    .await;
 }

@@ -17,7 +17,7 @@ use rustix::process::Signal;
 use crate::processes::{Cluster, program_path, send_signal};
 use crate::released::{D87AF99, Release, run};
 use crate::resp::redis;
-use crate::{atomic_data, stream_data};
+use crate::{atomic_data, or_map_data, stream_data};
 
 /// The setting that creates the second namespace of the data set.
 pub(crate) const NAMESPACE_SETTING: &str = "--set=namespaces.lww.conflict=last-write-wins";
@@ -152,7 +152,7 @@ pub(crate) async fn write_base(cluster: &Cluster) {
     stream_data::write(cluster).await;
 }
 
-/// Adds siblings and a large value, and deletes some keys.
+/// Adds siblings, an `OrMap` and a large value, and deletes some keys.
 pub(crate) async fn write_special_cases(cluster: &Cluster) {
     let clients = [cluster.pinned(0).await, cluster.pinned(1).await];
     let client = &clients[0];
@@ -168,6 +168,7 @@ pub(crate) async fn write_special_cases(cluster: &Cluster) {
         client.delete(key, PutOptions::after(&seen)).await.unwrap();
     }
     client.put("large", large_value(), PutOptions::default()).await.unwrap();
+    or_map_data::write(cluster).await;
 }
 
 /// Writes values with garbage between them, and then enough garbage to start the cleaner. This leaves survivor files and
@@ -292,6 +293,9 @@ impl<'a> Expected<'a> {
             }
             if self.release.has_streams {
                 stream_data::check(cluster, node).await;
+            }
+            if self.release.has_or_map {
+                or_map_data::check(cluster, node).await;
             }
             if self.has_large_changes {
                 stream_data::check_large_changes(cluster, node).await;

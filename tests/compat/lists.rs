@@ -1,35 +1,31 @@
-//! Reads, writes and checks the files that list what each release offers, such as its flags and settings. Every line of
-//! a list states one fact that users can rely on.
+//! Reads, writes and checks the files that list what the previous release offers, such as its flags and settings. Every
+//! line of a list states one fact that users can rely on. The current code may offer more.
 
 use std::collections::BTreeSet;
 
-use crate::released::{PREVIOUS, RELEASES};
+use crate::released::PREVIOUS;
 
-/// Returns whether the tests should rewrite the newest release's lists from the current code, instead of checking them.
+/// Returns whether the tests should rewrite the lists from the current code, instead of checking them.
 pub(crate) fn recording() -> bool {
     std::env::var_os("DYNAMOMINI_RECORD").is_some()
 }
 
-/// Writes a list of the newest release.
+/// Writes a list.
 pub(crate) fn record(name: &str, lines: impl IntoIterator<Item = impl AsRef<str>>) {
     let text: String = lines.into_iter().map(|line| format!("{}\n", line.as_ref())).collect();
     std::fs::write(PREVIOUS.file(name), text).unwrap();
 }
 
-/// Reads the list file called `name` of every release, and returns the union of their lines.
+/// Returns the lines of a list.
 pub(crate) fn read(name: &str) -> BTreeSet<String> {
-    let mut lines = BTreeSet::new();
-    for release in RELEASES {
-        let file = release.file(name);
-        let text = std::fs::read_to_string(&file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
-        assert!(!text.is_empty(), "{} is empty", file.display());
-        lines.extend(text.lines().map(str::to_owned));
-    }
-    lines
+    let file = PREVIOUS.file(name);
+    let text = std::fs::read_to_string(&file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
+    assert!(!text.is_empty(), "{} is empty", file.display());
+    text.lines().map(str::to_owned).collect()
 }
 
-/// Reads the list file called `name` of every release, and asserts that `offered` contains all of their lines. If
-/// `DYNAMOMINI_RECORD` is set, overwrites the newest release's file with `offered` instead.
+/// Asserts that `offered` contains all lines of a list. If `DYNAMOMINI_RECORD` is set, overwrites the list with
+/// `offered` instead.
 pub(crate) fn assert_compatible(name: &str, offered: &BTreeSet<String>) {
     if recording() {
         return record(name, offered);
@@ -38,10 +34,11 @@ pub(crate) fn assert_compatible(name: &str, offered: &BTreeSet<String>) {
     let missing: Vec<&str> = released.difference(offered).map(String::as_str).collect();
     assert!(
         missing.is_empty(),
-        "{} of {} lines of tests/compat/*/{name} no longer hold. Programs and scripts rely on them, so keep the old name \
-         next to the new one.\n{}",
+        "{} of {} lines of {} no longer hold. Users of that release may rely on them; see \"Change a released interface\" \
+         in docs/development.md.\n{}",
         missing.len(),
         released.len(),
+        PREVIOUS.file(name).display(),
         missing.join("\n")
     );
 }

@@ -1,9 +1,9 @@
-//! Checks that the programs, scripts, configurations, clients and data of every release in [`released::RELEASES`] keep
-//! working with the current code, and that current nodes run next to nodes of the previous release.
+//! Checks that the data of every release opens, that the programs, scripts, configurations and clients of the previous
+//! release keep working, and that current nodes run next to nodes of the previous release.
 //!
-//! Each release has a directory with its examples, an archive of data that it wrote, and lists of its client API,
-//! commands, messages, outputs and settings. Only the previous release is built. docs/development.md explains how to
-//! add a release.
+//! Each release has a directory with an archive of data that it wrote. That of the previous release also has its examples,
+//! and lists of its client API, commands, messages, outputs and settings. Only the previous release is built.
+//! docs/development.md explains how to add a release.
 
 #![allow(clippy::unwrap_used, reason = "this crate is tests only")]
 
@@ -19,7 +19,9 @@ mod steady;
 mod api_json;
 mod atomic_data;
 mod data_set;
+mod founder_data;
 mod lists;
+mod or_map_data;
 mod raw;
 mod released;
 mod resp;

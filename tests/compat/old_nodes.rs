@@ -1,4 +1,5 @@
-//! A node that is older than the previous release is rejected, whichever side connects, and the operator learns why.
+//! A node with an older protocol than the previous release is rejected, whichever side connects, and the operator
+//! learns why.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,19 +11,21 @@ use tokio::time::timeout;
 
 use crate::processes::{Cluster, eventually, run};
 use crate::raw;
-use crate::released::{A67791E1, B06A88B, D87AF99, Release, V0_3_0};
+use crate::released::PREVIOUS_PROTOCOL;
 
+const OLD_PROTOCOL: u8 = PREVIOUS_PROTOCOL - 1;
 const MESSAGE: &str =
     concat!("node n2 is too old to run next to version ", env!("CARGO_PKG_VERSION"), "; upgrade it to 0.4.0 first");
 
-/// Replaces n2 with a peer that has its certificate and address, but offers the protocols of `release`.
-async fn node_is_rejected(release: &Release) {
+/// Replaces n2 with a peer that has its certificate and address, but offers only older protocols.
+#[tokio::test]
+async fn old_node_is_rejected() {
     let mut cluster =
         Cluster::start(&["--nodes", "2", "--storage", "memory", "--", "--set=cluster.partitions=16"]).await;
     cluster.kill(1).await;
 
     // The old node connects. It can show the reason, and n1 logs it.
-    let closed = match raw::connect(release, "n2", &cluster, 0).await {
+    let closed = match raw::connect(OLD_PROTOCOL, "n2", &cluster, 0).await {
         Ok(connection) => {
             timeout(Duration::from_secs(30), connection.closed()).await.expect("n1 accepted the old node")
         }
@@ -33,7 +36,7 @@ async fn node_is_rejected(release: &Release) {
     eventually("n1 logs the rejection", async || std::fs::read_to_string(&log).unwrap().contains(MESSAGE)).await;
 
     // n1 connects to the old node. After a restart, it does so without a backoff.
-    let old_node = raw::listen(release, &cluster, 1);
+    let old_node = raw::listen(OLD_PROTOCOL, &cluster, 1);
     cluster.stop(0).await;
     cluster.launch(0);
     let incoming = stream::unfold((), async |()| Some((old_node.accept().await?, ())));
@@ -70,24 +73,4 @@ async fn check_reports(cluster: &Cluster) {
         report.contains("n2 runs a release that is too old") && report.contains(MESSAGE)
     })
     .await;
-}
-
-#[tokio::test]
-async fn node_of_d87af99_is_rejected() {
-    node_is_rejected(&D87AF99).await;
-}
-
-#[tokio::test]
-async fn node_of_b06a88b_is_rejected() {
-    node_is_rejected(&B06A88B).await;
-}
-
-#[tokio::test]
-async fn node_of_a67791e1_is_rejected() {
-    node_is_rejected(&A67791E1).await;
-}
-
-#[tokio::test]
-async fn node_of_v0_3_0_is_rejected() {
-    node_is_rejected(&V0_3_0).await;
 }

@@ -1,4 +1,4 @@
-//! The releases that the current code must stay compatible with.
+//! The releases whose data must open, and the program of the previous release.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,14 +7,10 @@ use std::sync::OnceLock;
 use crate::cargo::target_dir;
 use crate::processes::{command, output, stderr};
 
-/// A release, and the properties in which it differs from other releases.
+/// A release, and the kinds of data that its archive has.
 pub(crate) struct Release {
     /// The abbreviated commit, which is also the name of the release's directory.
     pub(crate) name: &'static str,
-    /// The version that the release reports.
-    pub(crate) version: &'static str,
-    /// The newest wire protocol that the release speaks.
-    pub(crate) protocol: u16,
     /// Whether its nodes have a listener for Redis clients.
     pub(crate) serves_redis: bool,
     /// Whether it can change namespaces and revoke certificates at run time.
@@ -23,63 +19,70 @@ pub(crate) struct Release {
     pub(crate) has_atomic: bool,
     /// Whether it has streams and keyspace events, and completes large changes in the background.
     pub(crate) has_streams: bool,
+    /// Whether its client library has `OrMap`.
+    pub(crate) has_or_map: bool,
 }
 
 pub(crate) const D87AF99: Release = Release {
     name: "d87af99",
-    version: "0.1.0",
-    protocol: 1,
     serves_redis: false,
     has_catalog: false,
     has_atomic: false,
     has_streams: false,
+    has_or_map: false,
 };
 
 pub(crate) const B06A88B: Release = Release {
     name: "b06a88b",
-    version: "0.1.0",
-    protocol: 2,
     serves_redis: true,
     has_catalog: false,
     has_atomic: false,
     has_streams: false,
+    has_or_map: false,
 };
 
 pub(crate) const A67791E1: Release = Release {
     name: "a67791e1",
-    version: "0.2.0",
-    protocol: 3,
     serves_redis: true,
     has_catalog: true,
     has_atomic: false,
     has_streams: false,
+    has_or_map: false,
 };
 
 pub(crate) const V0_3_0: Release = Release {
     name: "487f554d",
-    version: "0.3.0",
-    protocol: 4,
     serves_redis: true,
     has_catalog: true,
     has_atomic: true,
     has_streams: false,
+    has_or_map: false,
 };
 
 pub(crate) const V0_4_0: Release = Release {
     name: "d008e961",
-    version: "0.4.0",
-    protocol: 5,
     serves_redis: true,
     has_catalog: true,
     has_atomic: true,
     has_streams: true,
+    has_or_map: false,
 };
 
-/// All releases, oldest first.
-pub(crate) const RELEASES: [&Release; 5] = [&D87AF99, &B06A88B, &A67791E1, &V0_3_0, &V0_4_0];
+pub(crate) const V0_5_0: Release = Release {
+    name: "2181b37b",
+    serves_redis: true,
+    has_catalog: true,
+    has_atomic: true,
+    has_streams: true,
+    has_or_map: true,
+};
 
 /// The newest release. It is the only release whose program the tests build and run.
-pub(crate) const PREVIOUS: &Release = RELEASES[RELEASES.len() - 1];
+pub(crate) const PREVIOUS: &Release = &V0_5_0;
+/// The version that the previous release reports.
+pub(crate) const PREVIOUS_VERSION: &str = "0.5.0";
+/// The newest wire protocol that the previous release speaks.
+pub(crate) const PREVIOUS_PROTOCOL: u8 = 5;
 
 /// Turns each `async fn(&Release)` into one test per release, such as `embedded_store_is_readable::d87af99`. The form
 /// `since b06a88b: test` leaves out the first release.
@@ -111,6 +114,11 @@ macro_rules! test_each_release {
             #[tokio::test]
             async fn v0_4_0() {
                 super::$test(&crate::released::V0_4_0).await;
+            }
+
+            #[tokio::test]
+            async fn v0_5_0() {
+                super::$test(&crate::released::V0_5_0).await;
             }
         }
     };

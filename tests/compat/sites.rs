@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::clients::ReleasedClient;
 use crate::processes::{Cluster, command, eventually, output, program_path, stderr};
-use crate::released::{RELEASES, previous_program, run};
+use crate::released::{previous_program, run};
 
 /// Runs a command of the current program, and returns its JSON output whether or not it succeeds.
 async fn json(config: &str, arguments: &[&str]) -> Value {
@@ -60,14 +60,10 @@ async fn released_clients_work_in_a_cluster_with_sites() {
         run(previous, &config, &["put", &key, "value"]).await;
         assert_eq!(run(previous, &config, &["get", &key]).await, "value");
     }
-    for release in RELEASES {
-        for node in [0, 3] {
-            let mut client = ReleasedClient::connect(release, &cluster, node).await;
-            client.read_and_write("default").await;
-            // Before protocol 3, a zone name could not contain a site.
-            let names_sites = client.view().await.members.iter().any(|member| member.zone.as_str().contains('/'));
-            assert_eq!(names_sites, release.protocol >= 3, "{}", release.name);
-        }
+    for node in [0, 3] {
+        let mut client = ReleasedClient::connect(&cluster, node).await;
+        client.read_and_write("default").await;
+        assert!(client.view().await.members.iter().any(|member| member.zone.as_str().starts_with("far/")));
     }
 
     let report = json(&config, &["doctor"]).await.to_string();

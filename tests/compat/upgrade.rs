@@ -12,7 +12,7 @@ use dynamomini::wire::gossip::{MemberState, MemberStatus};
 use tokio::sync::oneshot;
 
 use crate::processes::{Cluster, command, eventually, output, program_path, stderr};
-use crate::released::{PREVIOUS, previous_program, run};
+use crate::released::{PREVIOUS_PROTOCOL, PREVIOUS_VERSION, previous_program, run};
 use crate::resp::{self, redis};
 use crate::steady::{Load, run_until};
 use crate::workload::Workload;
@@ -191,7 +191,7 @@ async fn features_work_in_a_mixed_cluster() {
     let is_known = |member: &MemberStatus| {
         let release = match member.name == upgraded {
             true => (env!("CARGO_PKG_VERSION"), u16::from(newest_protocol())),
-            false => (PREVIOUS.version, PREVIOUS.protocol),
+            false => (PREVIOUS_VERSION, u16::from(PREVIOUS_PROTOCOL)),
         };
         member.state == MemberState::Alive && (member.software.as_str(), member.protocol) == release
     };

@@ -14,7 +14,7 @@ client_is_light() {
 }
 
 # Stable rustfmt ignores the import formatting options in rustfmt.toml, but accepts them on the command line. The
-# examples of earlier releases must not change, so they are not checked.
+# examples of the previous release must not change, so they are not checked.
 check_format() {
     cargo fmt --check
     rustfmt --edition 2024 --check --config imports_granularity=Module,group_imports=StdExternalCrate \

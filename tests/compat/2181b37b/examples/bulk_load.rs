@@ -56,6 +56,6 @@ async fn load(client: &Client, count: usize) -> (usize, usize) {
 
 /// Counts the keys with the example's prefix.
 async fn count_keys(client: &Client) -> Result<usize, ClientError> {
-    let scan = client.scan("example/bulk/", ScanOptions { keys_only: true, ..ScanOptions::default() });
+    let scan = client.scan("example/bulk/", ScanOptions::default().keys_only(true));
     scan.try_fold(0, async |found, _| Ok(found + 1)).await
 }

@@ -1,4 +1,4 @@
-//! A short tour of the client library: connect, write, read, and resolve concurrent writes.
+//! A tour of `Client`, the layer below the typed handles: write, read, and resolve concurrent writes by hand.
 //!
 //! Needs only the `client` feature. With `dynamomini dev` running in the current directory:
 //!
