@@ -129,9 +129,16 @@ fn hash_expires_with_its_last_field() {
         restore(&map, payload(&body.concat(), 80)).unwrap();
         run(&map, "hlen k; pttl k")
     };
-    assert_eq!(restored([NOW_MS + 5, u64::MAX]), ":2 :-1");
+    assert_eq!(restored([NOW_MS, u64::MAX]), ":1 :-1");
+    assert_eq!(restored([NOW_MS + 5, NOW_MS + 5]), ":2 :5");
     assert_eq!(restored([NOW_MS, NOW_MS + 5]), ":1 :5");
     assert_eq!(restored([1, NOW_MS]), ":0 :-2");
+}
+
+#[test]
+fn rejects_field_that_expires_before_its_hash() {
+    let body = [&b"\x16\x02\x01a\x01x"[..], &(NOW_MS + 5).to_le_bytes(), b"\x01b\x01y", &u64::MAX.to_le_bytes()];
+    assert!(error(payload(&body.concat(), 80)).contains("the expiry of hash fields is not supported"));
 }
 
 #[test]

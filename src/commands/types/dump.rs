@@ -132,6 +132,13 @@ fn redis_value(payload: &Bytes, now_ms: u64, expiry: &mut Expiry, reserve: Reser
                 }
             }
             fields.retain(|field| field.expires_at.is_none_or(|time| time > now_ms));
+            let key_expires_ms = expiry.resolve(None).unwrap_or(u64::MAX);
+            if fields.iter().any(|field| field.expires_at.is_some_and(|time| time < key_expires_ms)) {
+                return Err(CommandError::from_static(
+                    "ERR the expiry of hash fields is not supported; remove it with HPERSIST at the source, or use \
+                     `dynamomini import`, which drops it",
+                ));
+            }
             Ok(Value::Hash(fields.into_iter().map(|field| (field.name, field.value)).collect()))
         }
         DumpValue::Unsupported(kind) => Err(CommandError::err(format!("the value is {kind}, which is not supported"))),
