@@ -1,4 +1,5 @@
-# A three-node cluster. It needs the secret dynamomini-nodes and your image; see docs/operations/containers.md.
+# A three-node cluster. It needs three hosts, your image, and the secrets dynamomini-certs and dynamomini-keys; see
+# docs/operations/containers.md.
 
 # This headless service gives each pod a DNS name that survives restarts. The service's own name resolves to all pods,
 # which lets new nodes discover the cluster.
@@ -27,6 +28,30 @@ spec:
   selector: {app.kubernetes.io/name: dynamomini}
   ports:
     - {name: redis, port: 6379, protocol: TCP}
+---
+# The admin port has no authentication. This policy does not affect the kubelet's probes or `kubectl port-forward`.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: dynamomini
+  labels: {app.kubernetes.io/name: dynamomini}
+spec:
+  podSelector:
+    matchLabels: {app.kubernetes.io/name: dynamomini}
+  policyTypes: [Ingress]
+  ingress:
+    # These ports authenticate their peers.
+    - ports:
+        - {port: 7400, protocol: UDP}
+        - {port: 7401, protocol: UDP}
+        - {port: 6379, protocol: TCP}
+    - ports:
+        - {port: 7402, protocol: TCP}
+      from:
+        - podSelector:
+            matchLabels: {app.kubernetes.io/name: dynamomini-admin}
+        - namespaceSelector:
+            matchLabels: {dynamomini-monitoring: "true"}
 ---
 # With three replicas of each key, the loss of any two nodes leaves some keys without a quorum.
 apiVersion: policy/v1
@@ -59,6 +84,7 @@ data:
 
     [tls]
     ca = "/tls/ca.crt"
+    key = "/key/node.key"
 
     [log]
     format = "json"
@@ -99,14 +125,15 @@ spec:
         fsGroup: 7400
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      # Use DoNotSchedule if you have at least as many hosts as pods.
+      # Two pods on one host would lose their copies together, so a pod stays pending until it has a host of its own.
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app.kubernetes.io/name: dynamomini}
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: {app.kubernetes.io/name: dynamomini}
-        - topologyKey: kubernetes.io/hostname
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
@@ -144,8 +171,6 @@ spec:
               value: $(DOMAIN):7400
             - name: DYNAMOMINI_TLS_CERT
               value: /tls/$(POD_NAME).crt
-            - name: DYNAMOMINI_TLS_KEY
-              value: /tls/$(POD_NAME).key
           ports:
             - {name: quic, containerPort: 7400, protocol: UDP}
             - {name: gossip, containerPort: 7401, protocol: UDP}
@@ -177,12 +202,17 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/dynamomini}
             - {name: config, mountPath: /etc/dynamomini, readOnly: true}
-            - {name: tls, mountPath: /tls, readOnly: true}
+            - {name: certs, mountPath: /tls, readOnly: true}
+            # The container gets only its own key. Such a file is not updated while the container runs, but a renewed
+            # certificate keeps its key.
+            - {name: keys, mountPath: /key/node.key, subPathExpr: $(POD_NAME).key, readOnly: true}
       volumes:
         - name: config
           configMap: {name: dynamomini}
-        - name: tls
-          secret: {secretName: dynamomini-nodes, defaultMode: 0440}
+        - name: certs
+          secret: {secretName: dynamomini-certs, defaultMode: 0440}
+        - name: keys
+          secret: {secretName: dynamomini-keys, defaultMode: 0440}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

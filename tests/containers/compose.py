@@ -12,6 +12,7 @@ from runtime import (
     Network,
     check_keys,
     check_memory_limit,
+    check_private_keys,
     eventually,
     host,
     is_healthy,
@@ -89,6 +90,11 @@ with host():
     eventually("doctor finds no problems", lambda: is_healthy(cli, len(NODES)))
     cli.output(argv("cli"))
     cli.output([*Image.entrypoint, "set", "cart:7", "apples"])
+
+    for node in nodes:
+        check_private_keys(node, WORK / "volumes/authority" / f"{node.name}.key")
+    published = [mapping for service in SERVICES.values() for mapping in service.get("ports", [])]
+    assert all(mapping.startswith("127.0.0.1:") for mapping in published), published
 
     admin_port, redis_port = (int(mapping.split(":")[-1]) for mapping in SERVICES[nodes[0].name]["ports"])
     check_memory_limit(nodes[0], admin_port)

@@ -19,6 +19,7 @@ from runtime import (
     Network,
     check_keys,
     check_memory_limit,
+    check_private_keys,
     eventually,
     host,
     is_healthy,
@@ -40,9 +41,11 @@ POD = STATEFUL_SET["template"]["spec"]
 (NODE,) = POD["containers"]
 PORTS = {port["name"]: port["containerPort"] for port in NODE["ports"]}
 HEADLESS = OBJECTS["Service", STATEFUL_SET["serviceName"]]["spec"]
+POLICY = OBJECTS["NetworkPolicy", "dynamomini"]["spec"]
+ADMIN = OBJECTS["Deployment", "dynamomini-admin"]["spec"]["template"]
 MANUAL = re.findall(r"```sh\n(.*?)```", (REPOSITORY / "docs/operations/containers.md").read_text(), re.DOTALL)
 POD_KEYS = """containers volumes securityContext terminationGracePeriodSeconds
-    automountServiceAccountToken enableServiceLinks topologySpreadConstraints"""
+    automountServiceAccountToken enableServiceLinks topologySpreadConstraints affinity"""
 CONTAINER_KEYS = """command args env ports livenessProbe readinessProbe resources volumeMounts
     name image securityContext lifecycle"""
 
@@ -60,6 +63,8 @@ dynamomini() {{ {PROGRAM} "$@" >/dev/null; }}
 """
 
 pods = {}
+# The networks of all pods that are not nodes, each with the labels of the pod and of its namespace.
+clients = []
 
 
 def follow_manual(fragment):
@@ -120,17 +125,69 @@ def create(name, spec, claims=()):
 
     volumes = {volume["name"]: project(volume, name, security["fsGroup"]) for volume in spec["volumes"]}
     volumes |= {template["metadata"]["name"]: claim(template, name, security["fsGroup"]) for template in claims}
-    mounts = [
-        Mount(volumes[item["name"]], item["mountPath"], item.get("readOnly", False))
-        for item in container["volumeMounts"]
-    ]
+    mounts = []
+    for item in container["volumeMounts"]:
+        check_keys(item, "name mountPath readOnly subPathExpr")
+        source = volumes[item["name"]] / expand(item.get("subPathExpr", ""), env)
+        assert source.exists(), source
+        mounts.append(Mount(source, item["mountPath"], item.get("readOnly", False)))
     amount, unit = re.fullmatch(r"(\d+)([MG])i", container["resources"]["limits"]["memory"]).groups()
     memory_limit = int(amount) << {"M": 20, "G": 30}[unit]
     return Container(name, network, env, f"{security['runAsUser']}:{security['runAsGroup']}", mounts, memory_limit)
 
 
+def is_selected(peer, labels):
+    """Returns whether a peer of the network policy selects a client. `labels` holds the labels for each kind of selector."""
+    ((kind, selector),) = peer.items()
+    return selector["matchLabels"].items() <= labels.get(kind, {}).items()
+
+
+def enforce_policy(pod):
+    """Turns the network policy into a firewall. As in Kubernetes, the pod's host can reach every port."""
+    rules = ["ct state established,related accept", "iif lo accept", "ip saddr 10.88.0.1 accept"]
+    for rule in POLICY["ingress"]:
+        sources = [""]
+        if "from" in rule:
+            allowed = [network for network, labels in clients if any(is_selected(peer, labels) for peer in rule["from"])]
+            sources = [f"ip saddr {network.address}" for network in allowed]
+        for port in rule["ports"]:
+            rules += [f"{source} {port['protocol'].lower()} dport {port['port']} accept" for source in sources]
+    chain = f"chain ingress {{ type filter hook input priority 0; policy drop; {'; '.join(rules)}; }}"
+    script = f"flush ruleset\ntable ip pod {{\n{chain}\n}}\n"
+    subprocess.run(["nsenter", f"--net=/run/netns/{pod.network.name}", "nft", "-f", "-"], input=script, text=True, check=True)
+
+
+def add_client(network, **labels):
+    clients.append((network, labels))
+    for pod in pods.values():
+        enforce_policy(pod)
+    return network
+
+
+def connects(network, pod, port):
+    connect = ["timeout", "5", "bash", "-c", f"exec 3<>/dev/tcp/{pod.address}/{PORTS[port]}"]
+    return subprocess.run(["nsenter", f"--net=/run/netns/{network.name}", *connect], check=False).returncode == 0
+
+
+def check_network_policy(admin):
+    ((_, _, _, label),) = follow_manual("kubectl label namespace")
+    monitoring = add_client(Network(), namespaceSelector=dict([label.split("=")]))
+    other = add_client(Network(), podSelector={"app.kubernetes.io/name": "shop"})
+    pod = pods["dynamomini-0"]
+    assert connects(admin.network, pod, "admin") and connects(monitoring, pod, "admin")
+    assert connects(other, pod, "redis") and not connects(other, pod, "admin")
+    ok("only the admin pod and the monitoring reach the admin port")
+
+
+def is_safe_to_stop(pod):
+    """Asks a node as deploy/kubernetes/restart does."""
+    (ask,) = re.findall(r"^ask='(.*)'$", (REPOSITORY / "deploy/kubernetes/restart").read_text(), re.MULTILINE)
+    return " 200 " in pod.run(["bash", "-c", ask]).stdout
+
+
 def start(name):
     pod = pods[name] = create(name, POD, STATEFUL_SET["volumeClaimTemplates"])
+    enforce_policy(pod)
     pod.start(NODE.get("command", Image.entrypoint) + [expand(argument, pod.env) for argument in NODE["args"]])
     return pod
 
@@ -195,6 +252,10 @@ def check_references():
     labels = STATEFUL_SET["template"]["metadata"]["labels"]
     budget = OBJECTS["PodDisruptionBudget", "dynamomini"]["spec"]
     assert STATEFUL_SET["selector"]["matchLabels"] == budget["selector"]["matchLabels"] == labels
+    assert POLICY["podSelector"]["matchLabels"] == labels
+    # The test has no scheduler, so it only checks that the rule against sharing a host is mandatory.
+    (separation,) = POD["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+    assert separation == {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": labels}}
     assert HEADLESS["clusterIP"] == "None"
     exposed = {(port["name"], port["containerPort"], port["protocol"]) for port in NODE["ports"]}
     for service in [document["spec"] for (kind, _), document in OBJECTS.items() if kind == "Service"]:
@@ -213,6 +274,7 @@ def write_until(admin, done):
 
 def rolling_restart(admin):
     for name in sorted(pods, reverse=True):
+        eventually(f"{name} is safe to stop", lambda: is_safe_to_stop(pods[name]))
         delete(name)
         pod = start(name)
         eventually(f"{name} is ready while DNS still has its old address", lambda: is_ready(pod))
@@ -244,12 +306,16 @@ with host():
     check_references()
     follow_manual("init --name")
     scale(STATEFUL_SET["replicas"])
-    admin = create("dynamomini-admin", OBJECTS["Deployment", "dynamomini-admin"]["spec"]["template"]["spec"])
+    admin = create("dynamomini-admin", ADMIN["spec"])
+    add_client(admin.network, podSelector=ADMIN["metadata"]["labels"])
     eventually("doctor finds no problems", lambda: is_healthy(admin, 3))
     check_memory_limit(pods["dynamomini-0"], PORTS["admin"])
+    for pod in pods.values():
+        check_private_keys(pod, WORK / "authority" / f"{pod.name}.key")
+    check_network_policy(admin)
 
     admin.output(["dynamomini", "set", "cart:7", "apples"])
-    tls = [WORK / "admin" / file for file in ["ca.crt", "admin.crt", "admin.key"]]
+    tls = [WORK / "authority" / file for file in ["ca.crt", "admin.crt", "admin.key"]]
     assert (
         redis_get(pods["dynamomini-1"].address, PORTS["redis"], f"dynamomini-redis.{DOMAIN}", *tls, "cart:7")
         == "apples"

@@ -132,8 +132,12 @@ class Container:
         self.mounts += [Mount(path, str(path), True) for path in map(Path, ["/usr/lib", "/usr/lib64"]) if path.exists()]
         self.process = None
 
-        for directory in ["proc", "usr/bin", "sys/fs/cgroup/memory", *(mount.target[1:] for mount in self.mounts)]:
+        for directory in ["proc", "usr/bin", "sys/fs/cgroup/memory"]:
             (self.root / directory).mkdir(parents=True, exist_ok=True)
+        for mount in self.mounts:
+            target = self.root / mount.target[1:]
+            (target if mount.source.is_dir() else target.parent).mkdir(parents=True, exist_ok=True)
+            target.touch()
         for directory in ["bin", "lib", "lib64"]:
             (self.root / directory).symlink_to(f"usr/{directory}")
         for tool in TOOLS:
@@ -226,3 +230,12 @@ def redis_get(address, port, host_name, ca, certificate, key, redis_key):
         replies = stream.makefile()
         header = replies.readline()
         return replies.readline().strip() if header.startswith("$") and header != "$-1\n" else header
+
+
+def check_private_keys(container, expected):
+    """Checks that the only private key in a container's volumes is the one in the file `expected`."""
+    volumes = [mount.target for mount in container.mounts if mount.source.is_relative_to(WORK)]
+    listing = container.run(["grep", "--recursive", "--files-with-matches", "BEGIN PRIVATE KEY", *volumes])
+    (path,) = listing.stdout.split()
+    assert container.output(["grep", "", path]) == expected.read_text()
+    ok(f"{container.name} has only its own private key")

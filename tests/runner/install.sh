@@ -96,7 +96,7 @@ install_for() {
         browser) install_packages chromium ;;
         netem) install_packages redis-server iproute2 nftables python3 ;;
         containers)
-            install_packages redis-server iproute2
+            install_packages redis-server iproute2 nftables
             pip_install --requirement tests/containers/requirements.txt
             ;;
         lints)
