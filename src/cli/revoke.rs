@@ -14,7 +14,7 @@ use dynamomini_placement::catalog::{Catalog, CatalogChange};
 use dynamomini_transport::certs::describe::{format_date, is_authority};
 use dynamomini_transport::certs::{CertsError, store};
 use dynamomini_transport::identity::{Certificate, KeyHash, key_hash};
-use dynamomini_transport::pem::separate_blocks;
+use dynamomini_transport::pem::{describe_error, separate_blocks};
 use dynamomini_transport::tls::{KeyUsage, ring_provider};
 use dynamomini_transport::{Identity, TlsMaterial};
 use dynamomini_wire::catalog::CatalogOutcome;
@@ -85,8 +85,9 @@ impl Target {
         let text = separate_blocks(&store::read(path)?);
         let chain = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>();
         let give_certificate = "give the certificate of a node, a client or an administrator";
-        let chain =
-            chain.map_err(|error| CertsError::file(path, format!("is not valid PEM ({error})"), give_certificate))?;
+        let chain = chain.map_err(|error| {
+            CertsError::file(path, format!("is not valid PEM ({})", describe_error(&error)), give_certificate)
+        })?;
 
         let mut leaves = chain.iter().filter(|der| !is_authority(der));
         let leaf = match (leaves.next(), leaves.next()) {

@@ -178,7 +178,9 @@ impl MergedSettings {
         let source = Source::Flag("--set".to_owned());
         let Some((key, text)) = set.split_once('=') else {
             let fix = "write --set KEY=VALUE, such as --set namespaces.orders.w=3";
-            self.problems.push(Problem::new(&source, "", format!("{set:?} has no '='"), fix));
+            // Whatever follows the key may be a password.
+            let key = set.split([':', ' ']).next().unwrap_or_default();
+            self.problems.push(Problem::new(&source, "", format!("{key:?} has no '='"), fix));
             return;
         };
 

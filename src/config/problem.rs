@@ -70,6 +70,10 @@ impl Problem {
     }
 
     pub(crate) fn invalid_value(source: &Source, key: &str, error: ValueError) -> Self {
+        // The message quotes the value, which may be a URL with a password that belongs in another setting.
+        if error.message.split_once("://").is_some_and(|(_, rest)| rest.contains('@')) {
+            return Self::new(source, key, "must not be a URL", "see `dynamomini config keys`");
+        }
         Self::new(source, key, error.message, error.fix)
     }
 }

@@ -115,7 +115,7 @@ impl std::str::FromStr for RedisUrl {
         // The error message must not reveal the password.
         let invalid = || {
             let allowed = "redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], rediss://... for TLS, or unix:///PATH";
-            Invalid::new("Redis address", mask_url(url), allowed)
+            Invalid::new("Redis address", "***", allowed)
         };
 
         if let Some(path) = url.strip_prefix("unix://") {
@@ -156,15 +156,16 @@ impl std::str::FromStr for RedisUrl {
     }
 }
 
-/// Returns the URL with its password masked. The user name is kept.
+/// Returns the URL with its password masked. An invalid URL is masked as a whole, because the password could be anywhere.
 pub fn mask_url(url: &str) -> String {
-    let Some((scheme, rest)) = url.split_once("://") else { return "***".to_owned() };
-    match rest.rsplit_once('@') {
-        Some((user, host)) => {
-            let name = user.split_once(':').map_or(user, |(name, _)| name);
-            format!("{scheme}://{name}:***@{host}")
-        }
-        None => url.to_owned(),
+    let Some((scheme, rest)) = url.split_once("://").filter(|_| url.parse::<RedisUrl>().is_ok()) else {
+        return "***".to_owned();
+    };
+    let Some((credentials, host)) = rest.rsplit_once('@') else { return url.to_owned() };
+    match credentials.split_once(':') {
+        Some((name, _)) => format!("{scheme}://{name}:***@{host}"),
+        // Other tools, such as redis-cli, take this for the password.
+        None => format!("{scheme}://***@{host}"),
     }
 }
 
@@ -283,7 +284,11 @@ fn password(merged: &mut MergedSettings, from_url: Option<Secret>) -> Option<Sec
     let Some(file) = file else { return given.or(from_url) };
     match files::read_private(&file) {
         Ok(text) => Some(Secret::from_file_contents(&text)),
-        Err(unusable) => {
+        Err(mut unusable) => {
+            if unusable.is_missing {
+                // The password itself may have been given in place of the path.
+                "the file does not exist".clone_into(&mut unusable.message);
+            }
             merged.report_file("storage.redis.password_file", unusable);
             None
         }

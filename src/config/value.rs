@@ -132,6 +132,10 @@ pub fn from_text(kind: &Kind, text: &str) -> Result<Value, ValueError> {
         Kind::Path if text.contains(char::REPLACEMENT_CHARACTER) => {
             Err(ValueError::new("is not UTF-8", "choose another path"))
         }
+        // Later errors would quote the path, and with it a private key.
+        Kind::Path if text.contains("-----BEGIN ") => {
+            Err(ValueError::new("holds PEM text instead of a path", "save the text in a file, and give its path"))
+        }
         Kind::Path | Kind::Secret => Ok(value),
         Kind::Consistency => {
             text.parse::<Consistency>().map(|_| value).map_err(|invalid| ValueError::new(invalid.to_string(), ""))

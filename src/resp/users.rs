@@ -133,22 +133,26 @@ impl FromStr for Users {
             // prefix at that character would grant access to more keys.
             let mut fields = line.split_whitespace().take_while(|field| !field.starts_with('#'));
             let Some(name) = fields.next() else { continue };
-            let line_error = |problem: String| UsersError::Line { line: index + 1, problem };
+            // Errors are logged, and a password may have been typed into any field, so they quote nothing from the file.
+            let line_error = |problem: &str| UsersError::Line { line: index + 1, problem: problem.to_owned() };
 
             let password = match fields.next() {
                 Some("nopass") => None,
-                Some(hash) => {
-                    Some(parse_hash(hash).ok_or_else(|| line_error(format!("{hash:?} is not a SHA-256 hash")))?)
-                }
-                None => return Err(line_error("the password is missing".to_owned())),
+                Some(hash) => Some(parse_hash(hash).ok_or_else(|| line_error("field 2 is not a SHA-256 hash"))?),
+                None => return Err(line_error("the password is missing")),
             };
 
-            let grants = fields.map(parse_grant);
-            let grants = grants.collect::<Result<Vec<_>, _>>().and_then(Grants::new);
-            let identity = grants.and_then(|grants| Identity::client(name, grants));
-            let identity = identity.map_err(|invalid| line_error(invalid.to_string()))?;
+            let mut grants = Vec::new();
+            for (number, field) in (3..).zip(fields) {
+                grants
+                    .push(parse_grant(field).map_err(|_| line_error(&format!("field {number} is not a valid grant")))?);
+            }
+            // This error holds only the number of grants.
+            let grants = Grants::new(grants).map_err(|too_many| line_error(&too_many.to_string()))?;
+            let identity =
+                Identity::client(name, grants).map_err(|_| line_error("field 1 is not a valid user name"))?;
             if users.insert(name.to_owned(), User { password, identity }).is_some() {
-                return Err(line_error(format!("{name} is listed twice")));
+                return Err(line_error("an earlier line has the same user name"));
             }
         }
         Ok(Self(Arc::new(UserTable { users: RwLock::new(users), ..UserTable::default() })))
@@ -207,12 +211,28 @@ mod tests {
     fn errors_name_the_line() {
         for (text, expected) in [
             ("a", "line 1: the password is missing"),
-            ("\na xyz", "line 2: \"xyz\" is not a SHA-256 hash"),
-            ("a nopass x", "line 1: "),
-            ("a nopass\na nopass", "line 2: a is listed twice"),
+            ("\na xyz", "line 2: field 2 is not a SHA-256 hash"),
+            ("a nopass *:get x", "line 1: field 4 is not a valid grant"),
+            ("a nopass\na nopass", "line 2: an earlier line has the same user name"),
         ] {
             let error = text.parse::<Users>().unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn errors_quote_no_field() {
+        for text in [
+            "hunter2",
+            "app hunter2 *:*",
+            "app nopass hunter2",
+            "app nopass hunter2!:get",
+            "app nopass *:hunter2",
+            "app:hunter2 nopass *:*",
+            "hunter2 nopass\nhunter2 nopass",
+        ] {
+            let error = text.parse::<Users>().unwrap_err().to_string();
+            assert!(!error.contains("hunter2"), "{error}");
         }
     }
 }

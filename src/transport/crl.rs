@@ -18,7 +18,7 @@ use x509_parser::oid_registry::OID_X509_EXT_DELTA_CRL_INDICATOR;
 use x509_parser::prelude::{CertificateRevocationList, FromDer, ParsedExtension, X509Certificate};
 
 use crate::limits;
-use crate::pem::separate_blocks;
+use crate::pem::{describe_error, separate_blocks};
 
 /// The tag of an ASN.1 sequence, which is the first byte of a CRL in DER.
 const DER_SEQUENCE: u8 = 0x30;
@@ -83,7 +83,7 @@ pub(crate) fn parse(
     } else {
         let text = separate_blocks(&String::from_utf8_lossy(bytes));
         for block in CertificateRevocationListDer::pem_slice_iter(text.as_bytes()) {
-            der.extend_from_slice(&block.map_err(|error| CrlError::Malformed(error.to_string()))?);
+            der.extend_from_slice(&block.map_err(|error| CrlError::Malformed(describe_error(&error)))?);
         }
     }
 

@@ -25,7 +25,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use crate::chain::ChainLink;
 use crate::crl::Crl;
 use crate::identity::{Certificate, Identity, IdentityError, KeyHash};
-use crate::pem::separate_blocks;
+use crate::pem::{describe_error, separate_blocks};
 use crate::{chain, crl, identity, record_key};
 
 /// The protocol versions that this build supports, newest first. The newest common version is negotiated.
@@ -539,7 +539,7 @@ fn file_error(file: PemFile<'_>, problem: impl Into<String>) -> TlsError {
 /// Parses all certificates in a file, and fails if there are none.
 fn read_certificates(file: PemFile<'_>) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(file.text().as_bytes()).collect();
-    let certificates = read.map_err(|error| file_error(file, format!("invalid PEM: {error}")))?;
+    let certificates = read.map_err(|error| file_error(file, format!("invalid PEM: {}", describe_error(&error))))?;
     if certificates.is_empty() {
         return Err(file_error(file, "no certificate found: a PEM block BEGIN CERTIFICATE is expected"));
     }
@@ -551,6 +551,6 @@ fn read_key(file: PemFile<'_>) -> Result<PrivateKeyDer<'static>, TlsError> {
         pem::Error::NoItemsFound => {
             file_error(file, "no private key found: an unencrypted PEM block BEGIN PRIVATE KEY is expected")
         }
-        error => file_error(file, format!("invalid PEM: {error}")),
+        error => file_error(file, format!("invalid PEM: {}", describe_error(&error))),
     })
 }

@@ -39,7 +39,9 @@ pub(super) fn parse(args: &[String]) -> anyhow::Result<Vec<String>> {
 pub(super) fn values(settings: &[String]) -> anyhow::Result<BTreeMap<String, Value>> {
     let managed = settings.iter().filter(|setting| MANAGED_PREFIXES.iter().any(|managed| setting.starts_with(managed)));
     if let Some(managed) = managed.into_iter().next() {
-        return Err(Usage(format!("{managed}: this setting is managed by dev; omit it")).into());
+        // The value may be a URL with a password.
+        let key = managed.split('=').next().unwrap_or_default();
+        return Err(Usage(format!("{key}: this setting is managed by dev; omit it")).into());
     }
     let inputs = Inputs { sets: settings.to_vec(), ..Inputs::default() };
     let merged = MergedSettings::new(&NODE, &inputs);
@@ -84,6 +86,7 @@ mod tests {
             ("--set net.lane=2", "did you mean net.lanes?"),
             ("--set node.name=x", "managed by dev"),
             ("--storage-engine redis", "managed by dev"),
+            ("--storage-redis-url redis://:secret@h", "storage.redis.url: this setting is managed by dev"),
             ("--member name=a,quic=b:1", "--member are managed by dev"),
             ("--frob", "--frob"),
         ] {

@@ -4,7 +4,7 @@ use std::net::{TcpListener, UdpSocket};
 
 use crate::merge::Inputs;
 use crate::tests::{NODE, NOW_MS, file, fixture_dir, mask_fixture_dir};
-use crate::{HostChecks, load_client, load_node};
+use crate::{HostChecks, load_client, load_node, show};
 
 fn problems(inputs: &Inputs, checks: HostChecks) -> Vec<String> {
     let validated = load_node(inputs, checks, NOW_MS);
@@ -360,7 +360,7 @@ fn redis_engine_settings_are_validated() {
         (
             "r1",
             "url = \"redis://u:hunter2@h:port\"",
-            "D/r1.toml:16: storage.redis.url: Redis address \"redis://u:***@h:port\" is not valid: redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], rediss://... for TLS, or unix:///PATH",
+            "D/r1.toml:16: storage.redis.url: Redis address \"***\" is not valid: redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], rediss://... for TLS, or unix:///PATH",
         ),
         (
             "r2",
@@ -479,5 +479,35 @@ fn listener_must_not_use_the_storage_port() {
         inputs.sets = vec!["storage.engine=redis".to_owned(), format!("listen.redis={listener}")];
         let result = load_node(&inputs, HostChecks::None, NOW_MS).into_result();
         assert_eq!(result.is_err_and(|error| error.to_string().contains("the same TCP port")), clashes, "{listener}");
+    }
+}
+
+#[test]
+fn misplaced_secrets_are_not_shown() {
+    let load = |text: &str, set: Option<&str>| {
+        let mut inputs = file("misplaced", &format!("{NODE}[storage]\nengine = \"redis\"\n{text}\n"));
+        inputs.sets.extend(set.map(str::to_owned));
+        load_node(&inputs, HostChecks::All, NOW_MS).merged
+    };
+    for set in [
+        "storage.redis.url=redis://hunter2@h",
+        "storage.redis.url=redis://:hunter2",
+        "storage.redis.url=redis://u:hunter2/x@h",
+        "storage.redis.url=redis://h?password=hunter2",
+        "storage.redis.url=unix:///socket?pass=hunter2",
+        "storage.redis.url=hunter2",
+        "storage.redis.password:hunter2",
+        "advertise.redis=rediss://default:hunter2@h:6379",
+        "listen.redis=redis://:hunter2@h",
+        "cluster.seeds=redis://:hunter2@h",
+        "tls.key=-----BEGIN PRIVATE KEY-----\nhunter2\n-----END PRIVATE KEY-----",
+    ] {
+        let merged = load("", Some(set));
+        let shown = format!("{}{}", show::text(&merged), show::json(&merged));
+        assert!(!shown.contains("hunter2"), "{set}: {shown}");
+    }
+    for line in ["password = hunter2", "password = \"hunter2", "password: hunter2", "password_file = \"hunter2\""] {
+        let problems = load(&format!("[storage.redis]\n{line}"), None).problems;
+        assert!(!problems.is_empty() && !format!("{problems:?}").contains("hunter2"), "{line}: {problems:?}");
     }
 }

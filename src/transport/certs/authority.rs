@@ -23,6 +23,7 @@ use crate::certs::subject::Subject;
 use crate::certs::{CertsError, store, verify};
 use crate::identity::Identity;
 use crate::limits;
+use crate::pem::describe_error;
 
 /// The file name of the CA certificate, which every node and client needs.
 pub const CA_CERT: &str = "ca.crt";
@@ -102,9 +103,10 @@ impl Authority {
     /// # Errors
     /// Fails if either PEM text is malformed, the certificate is not a CA certificate, or the key does not match it.
     pub fn from_pem(cert: (&Path, String), key: (&Path, &str)) -> Result<Self, CertsError> {
-        let pair = KeyPair::from_pem(key.1).map_err(|error| {
+        // The parser's error can quote the key.
+        let pair = KeyPair::from_pem(key.1).map_err(|_| {
             let fix = "restore it from a backup, or convert it to PKCS #8 with `openssl pkcs8 -topk8 -nocrypt`";
-            CertsError::file(key.0, format!("is not a PKCS #8 private key in PEM format ({error})"), fix)
+            CertsError::file(key.0, "is not a PKCS #8 private key in PEM format", fix)
         })?;
 
         let der = read_pem(cert.0, cert.1.as_bytes())?;
@@ -338,7 +340,11 @@ fn set_validity_and_serial(
 
 fn read_pem(path: &Path, pem: &[u8]) -> Result<CertificateDer<'static>, CertsError> {
     CertificateDer::from_pem_slice(pem).map_err(|error| {
-        CertsError::file(path, format!("contains no PEM certificate ({error})"), "specify a certificate file")
+        CertsError::file(
+            path,
+            format!("contains no PEM certificate ({})", describe_error(&error)),
+            "specify a certificate file",
+        )
     })
 }
 

@@ -19,7 +19,7 @@ use crate::TlsFiles;
 use crate::certs::files::FileError;
 use crate::certs::{describe, files};
 use crate::identity::{Certificate, Identity};
-use crate::pem::separate_blocks;
+use crate::pem::{describe_error, separate_blocks};
 use crate::tls::{PemFile, TlsMaterial, ring_provider};
 
 /// The identity that a certificate is expected to have.
@@ -135,7 +135,11 @@ fn parse_chain(key: &'static str, path: &Path, text: &str) -> Result<Vec<Certifi
             format!("{path_text} contains no certificate"),
             "use a PEM file that begins with BEGIN CERTIFICATE",
         )),
-        Err(error) => Err(TlsProblem::new(key, format!("{path_text} is not PEM: {error}"), "copy or issue it again")),
+        Err(error) => Err(TlsProblem::new(
+            key,
+            format!("{path_text} is not PEM: {}", describe_error(&error)),
+            "copy or issue it again",
+        )),
     }
 }
 
@@ -151,7 +155,7 @@ fn parse_key(path: &Path, text: &str) -> Result<PrivateKeyDer<'static>, TlsProbl
             );
         }
 
-        let message = format!("{} contains no private key ({error})", path.display());
+        let message = format!("{} contains no private key ({})", path.display(), describe_error(&error));
         TlsProblem::new("tls.key", message, "use the PEM file of the private key for tls.cert")
     })
 }
