@@ -111,7 +111,7 @@ pub(crate) fn alive_count(member: usize) -> Option<usize> {
     let to = format!("{}:7402", address(member)).parse().ok()?;
     let mut stream = TcpStream::connect_timeout(&to, HTTP_TIMEOUT).ok()?;
     stream.set_read_timeout(Some(HTTP_TIMEOUT)).ok()?;
-    stream.write_all(b"GET /status HTTP/1.1\r\nHost: lab\r\nConnection: close\r\n\r\n").ok()?;
+    stream.write_all(b"GET /status HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").ok()?;
     let mut response = String::new();
     stream.read_to_string(&mut response).ok()?;
     // The status contains, for example, `"gossip":"15/16 alive"`.

@@ -76,6 +76,8 @@ impl Sandbox {
         let path = lock_file(dir);
         let lock = File::create(&path).map_err(with_path(&path))?;
         lock.try_lock().map_err(|error| format!("{}: {error}", path.display()))?;
+        // The lab holds private keys and data.
+        std::fs::write(dir.join(".gitignore"), "*\n").map_err(with_path(dir))?;
         let dir = dir.canonicalize().map_err(with_path(dir))?;
         let sandbox = Self { dir, _lock: lock };
         if sandbox.dir.starts_with("/run") {

@@ -188,6 +188,8 @@ impl DirWriter {
     pub(super) fn new(dir: PathBuf, manifest: Manifest) -> anyhow::Result<Self> {
         let files = Self { dir, manifest, current: None };
         files.save()?;
+        dynamomini_storage::exclude_from_git(&files.dir)
+            .with_context(|| format!("failed to write .gitignore in {}", files.dir_name()))?;
         // Make the name of the new subdirectory durable.
         let parent = files.dir.join("..");
         File::open(parent)

@@ -1,9 +1,12 @@
 //! `dynamomini certs`: creates a CA, issues, renews and revokes certificates, creates signing requests and inspects PEM
 //! files.
 
+use std::fs::File;
+use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
+use dynamomini_common::text;
 use dynamomini_model::types::{ClusterName, NodeName};
 use dynamomini_transport::certs::authority::Algorithm;
 use dynamomini_transport::certs::describe::{Described, Names, describe};
@@ -12,7 +15,10 @@ use dynamomini_transport::certs::{Authority, CertsError, Subject, authority, sto
 use dynamomini_transport::grants::Grant;
 use serde_json::json;
 
-use crate::{Context, revoke};
+use crate::{Context, limits, output, revoke};
+
+/// The line of `.gitignore` that covers the private keys in its directory.
+const KEYS_RULE: &str = "/*.key";
 
 /// Arguments of `certs`.
 #[derive(Debug, clap::Args)]
@@ -204,6 +210,7 @@ impl Args {
                 let algorithm = if ecdsa { Algorithm::Ecdsa } else { Algorithm::Ed25519 };
                 let ca = Authority::create_with(&context.env, &name, days, algorithm)?;
                 ca.save(&dir.path, dir.force)?;
+                dir.exclude_keys_from_git();
                 let (cert, key) = (dir.path.join(authority::CA_CERT), dir.path.join(authority::CA_KEY));
                 print_written(context, &format!("CA of cluster {name}"), &[&cert, &key])
             }
@@ -239,6 +246,7 @@ impl CertDir {
         let issued = Authority::load(&self.path)?.issue(&context.env, subject, days.days)?;
         let (cert, key) = self.files(subject, "crt");
         store::write_pair((&cert, &issued.cert_pem), (&key, &issued.key_pem), self.force)?;
+        self.exclude_keys_from_git();
         print_written(context, &format!("certificate of {}", subject.identity()), &[&cert, &key])
     }
 
@@ -246,6 +254,7 @@ impl CertDir {
         let requested = authority::request_with(subject, algorithm)?;
         let (csr, key) = self.files(subject, "csr");
         store::write_pair((&csr, &requested.csr_pem), (&key, &requested.key_pem), self.force)?;
+        self.exclude_keys_from_git();
         print_written(context, &format!("signing request of {}", subject.identity()), &[&csr, &key])
     }
 
@@ -266,10 +275,32 @@ impl CertDir {
         print_written(context, "renewed certificate", &[file])
     }
 
+    /// Keeps Git from staging the private keys. The directory may hold other files of the user, so only keys are excluded.
+    fn exclude_keys_from_git(&self) {
+        let path = self.path.join(".gitignore");
+        if let Err(error) = add_keys_rule(&path) {
+            output::note(&format!("failed to add {KEYS_RULE} to {}: {error}; do not commit the key", path.display()));
+        }
+    }
+
     fn files(&self, subject: &Subject, extension: &str) -> (PathBuf, PathBuf) {
         let name = subject.identity().name();
         (self.path.join(format!("{name}.{extension}")), self.path.join(format!("{name}.key")))
     }
+}
+
+/// Appends [`KEYS_RULE`] to a `.gitignore`, unless the file already covers the keys.
+fn add_keys_rule(path: &Path) -> io::Result<()> {
+    let rules = match text::read_file(path, limits::CONFIG_FILE_MAX) {
+        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
+        rules => rules?,
+    };
+    if rules.lines().any(|rule| ["*", "*.key", KEYS_RULE].contains(&rule)) {
+        return Ok(());
+    }
+    let separator = if rules.is_empty() || rules.ends_with('\n') { "" } else { "\n" };
+    let mut file = File::options().create(true).append(true).open(path)?;
+    file.write_all(format!("{separator}{KEYS_RULE}\n").as_bytes())
 }
 
 fn print_written(context: &Context, description: &str, files: &[&Path]) -> anyhow::Result<()> {

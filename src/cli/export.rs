@@ -14,7 +14,7 @@ use serde_json::json;
 
 use crate::backup::{describe_sources, warn_if_partial};
 use crate::connect::{Connect, KeyEncoding};
-use crate::out_file::OutFile;
+use crate::out_file::{OutFile, make_stdout_private};
 use crate::status_line::StatusLine;
 use crate::{Context, output};
 
@@ -76,6 +76,9 @@ impl Args {
         let format = if is_rdb { ExportFormat::Rdb } else { ExportFormat::JsonLines };
 
         let mut out_file = (file != Path::new("-")).then(|| OutFile::create_private(&file)).transpose()?;
+        if out_file.is_none() {
+            make_stdout_private()?;
+        }
         let mut stdout = std::io::stdout();
         let writer: &mut dyn Write = match &mut out_file {
             Some(out_file) => out_file.file(),

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
@@ -41,6 +41,31 @@ pub(crate) fn replace(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
     out.finish()
 }
 
+/// Makes standard output accessible only to its owner if it is a regular file, which a shell creates for everyone to
+/// read. Commands that write data in bulk call this first.
+///
+/// # Errors
+/// Fails if every user can read the file and its mode cannot be changed.
+pub(crate) fn make_stdout_private() -> anyhow::Result<()> {
+    let stdout = io::stdout().as_fd().try_clone_to_owned().context("failed to use standard output")?;
+    make_private(&File::from(stdout)).context("failed to write to standard output")
+}
+
+fn make_private(file: &File) -> io::Result<()> {
+    let metadata = file.metadata()?;
+    if !metadata.is_file() || metadata.mode() & 0o077 == 0 {
+        return Ok(());
+    }
+    match file.set_permissions(fs::Permissions::from_mode(metadata.mode() & 0o700)) {
+        Err(error) if metadata.mode() & 0o004 != 0 => Err(io::Error::other(format!(
+            "every user can read the file, and its mode cannot be changed: {error}; set `umask 077` before you create \
+             the file, or write it through `| cat`"
+        ))),
+        // The file belongs to another user, who has shared it only with a group.
+        Err(_) | Ok(()) => Ok(()),
+    }
+}
+
 impl OutFile {
     /// Creates a file that only its owner can read and write.
     pub(crate) fn create_private(path: &Path) -> anyhow::Result<Self> {
@@ -56,6 +81,9 @@ impl OutFile {
         let is_descriptor = ["/dev/stdout", "/dev/stderr", "/dev/fd"].iter().any(|name| path.starts_with(name));
         if is_descriptor || existing.as_ref().map_or(path.is_symlink(), |existing| !existing.is_file()) {
             let file = File::options().append(true).create(true).mode(mode).open(path)?;
+            if access == Access::OwnerOnly {
+                make_private(&file)?;
+            }
             return Ok(Self { file, target: path.to_owned(), temp: None, is_unnamed: false });
         }
 

@@ -6,8 +6,8 @@ use dynamomini_client::{Found, ScanOptions};
 use dynamomini_common::escape::escape;
 use dynamomini_model::collection::{Header, Value, ValueKind};
 
-use crate::Context;
 use crate::connect::{Connect, KeyEncoding};
+use crate::{Context, out_file};
 
 /// The number of buffered output bytes that triggers a flush.
 pub(crate) const FLUSH_BYTES: usize = 64 * 1024;
@@ -51,6 +51,7 @@ pub(crate) struct Args {
 impl Args {
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let prefix = self.encoding.decode(&self.prefix)?;
+        out_file::make_stdout_private()?;
         let values = self.values;
         let limit = self.limit.unwrap_or(u64::MAX);
         self.connect.run(context, async |client, config| {

@@ -70,6 +70,7 @@ impl Args {
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let Self { prefix, values, from, state, limit, encoding, connect } = self;
         let prefix = encoding.decode(&prefix)?;
+        out_file::make_stdout_private()?;
         let _lock = match &state {
             Some(file) => Some(lock(file, &format!("{} {}", connect.configured_namespace()?, escape(&prefix)))?),
             None => None,

@@ -245,6 +245,10 @@ fn lock_data_dir(path: &Path) -> anyhow::Result<Lock> {
 
 fn create_data_dir(path: &Path) -> std::io::Result<()> {
     dynamomini_storage::create_directory(path)?;
+    // A node must start on a full disk too.
+    if let Err(error) = dynamomini_storage::exclude_from_git(path) {
+        tracing::warn!(path = %path.display(), %error, "failed to write .gitignore in node.data_dir");
+    }
     if is_open_to_others(path)? {
         tracing::warn!(
             path = %path.display(),

@@ -71,6 +71,20 @@ pub fn create_directory(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
+/// Keeps Git from staging anything in a directory that holds secrets or data. A `.gitignore` that already has rules is
+/// left alone.
+///
+/// # Errors
+/// Fails if the file cannot be written.
+pub fn exclude_from_git(directory: &Path) -> io::Result<()> {
+    let path = directory.join(".gitignore");
+    // A crash or a full disk can leave the file empty.
+    if fs::metadata(&path).is_ok_and(|existing| existing.len() > 0) {
+        return Ok(());
+    }
+    fs::write(path, "# This directory holds secrets or data.\n*\n")
+}
+
 /// Checks whether an error means that the disk is out of space.
 pub(super) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge)
@@ -100,5 +114,16 @@ mod tests {
         remove_file(&file).unwrap();
         remove_file(&file).unwrap();
         assert!(!file.exists());
+    }
+
+    #[test]
+    fn existing_git_rules_are_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(".gitignore");
+        for (before, expected_end) in [("", "\n*\n"), ("store\n", "store\n")] {
+            fs::write(&path, before).unwrap();
+            exclude_from_git(dir.path()).unwrap();
+            assert!(fs::read_to_string(&path).unwrap().ends_with(expected_end));
+        }
     }
 }

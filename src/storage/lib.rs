@@ -55,7 +55,7 @@ pub use embedded::loss::{accept_loss, has_lost_records};
 pub use embedded::{Embedded, EmbeddedOptions, check_embedded_store};
 pub use epoch::EpochLineage;
 pub use error::{OpenError, StoreError, Warning};
-pub use files::{create_directory, read_file, remove_file, replace_file};
+pub use files::{create_directory, exclude_from_git, read_file, remove_file, replace_file};
 use futures_util::future::BoxFuture;
 pub use health::Health;
 pub use memory::{Memory, MemorySnapshot};

@@ -211,8 +211,9 @@ async fn slow_and_malformed_http_clients_are_harmless() {
     assert!(many.is_none_or(|(status, _)| status == 431), "too many headers");
     let long = format!("GET /{} HTTP/1.1\r\n\r\n", "a".repeat(2 * limits::ADMIN_REQUEST_MAX));
     assert!(http_request(&address, &long).await.is_none_or(|(status, _)| status >= 400), "too long a path");
-    let (status, _) =
-        http_request(&address, "POST /log HTTP/1.1\r\nHost: n\r\nContent-Length: 5\r\n\r\ntrace").await.unwrap();
+    let (status, _) = http_request(&address, "POST /log HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\n\r\ntrace")
+        .await
+        .unwrap();
     assert_eq!(status, 405);
 
     // Open more connections than the limit, and send nothing or an incomplete request.

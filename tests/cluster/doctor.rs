@@ -27,7 +27,7 @@ fn is_about(finding: &Value, kind: &str, node: &str) -> bool {
 
 /// Checks the headers of the status page and the data that it displays.
 async fn check_status_page(address: &str) {
-    let browser = "GET / HTTP/1.1\r\nHost: node\r\nAccept: text/html,*/*;q=0.8\r\n\r\n";
+    let browser = "GET / HTTP/1.1\r\nHost: localhost\r\nAccept: text/html,*/*;q=0.8\r\n\r\n";
     let (head, body) = exchange(address, browser).await.unwrap();
     assert!(head.starts_with("HTTP/1.1 200") && body.starts_with("<!doctype html>"), "{head}");
     for header in ["content-security-policy: default-src 'none'", "x-content-type-options: nosniff", "text/html"] {

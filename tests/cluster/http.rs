@@ -33,7 +33,7 @@ pub(crate) async fn get(address: &str, path: &str) -> (u16, String) {
 
 /// Like [`get`], but returns `None` if the listener is not up.
 pub(crate) async fn try_get(address: &str, path: &str) -> Option<(u16, String)> {
-    http_request(address, &format!("GET {path} HTTP/1.1\r\nHost: node\r\n\r\n")).await
+    http_request(address, &format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n")).await
 }
 
 pub(crate) async fn metrics(address: &str) -> BTreeMap<String, Family> {

@@ -64,6 +64,7 @@ mod replication_factor;
 mod resp;
 mod revocation;
 mod scripts;
+mod secrets;
 mod split;
 mod startup;
 mod storage;

@@ -204,7 +204,7 @@ async fn watch(cluster: &Cluster, found: &mut BTreeSet<String>) {
 /// Returns the status code and body of an HTTP response.
 fn get(address: &str, route: &str) -> (String, String) {
     let mut stream = TcpStream::connect(address).unwrap();
-    write!(stream, "GET {route} HTTP/1.1\r\nHost: node\r\n\r\n").unwrap();
+    write!(stream, "GET {route} HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).unwrap();
     let (head, body) = response.split_once("\r\n\r\n").unwrap();

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use crate::backup::progress::ProgressDisplay;
 use crate::backup::{format_time, interruption};
 use crate::connect::Connect;
-use crate::{Context, output};
+use crate::{Context, out_file, output};
 
 /// Arguments of `backup create`.
 #[derive(Debug, clap::Args)]
@@ -55,6 +55,7 @@ impl Args {
         }
         let scope = connect.namespace()?.map_or(Scope::All, Scope::Namespace);
         let destination = if to_stdout {
+            out_file::make_stdout_private()?;
             Destination::Stream(Box::new(std::io::stdout()))
         } else {
             Destination::Directory { path: &path, full }

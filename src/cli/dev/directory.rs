@@ -4,10 +4,12 @@
 use std::fs;
 use std::fs::File;
 use std::io::{ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail};
 use dynamomini_common::text;
+use dynamomini_storage::exclude_from_git;
 use dynamomini_storage::lock::{Lock, LockError};
 use serde::{Deserialize, Serialize};
 
@@ -95,6 +97,7 @@ impl ClusterDir {
         }
         reject_unrelated_files(&root)?;
         let lock = lock(&root)?;
+        exclude_from_git(&root).with_context(|| format!("failed to write .gitignore in {path_text}"))?;
         let existing = read(&root)?;
         Ok(Self { root, existing, _lock: lock })
     }
@@ -172,8 +175,8 @@ fn reject_unrelated_files(root: &Path) -> anyhow::Result<()> {
     }
     for entry in fs::read_dir(root).with_context(|| root.display().to_string())? {
         let name = entry?.file_name();
-        // An interrupted first start leaves only these two files.
-        if name != LOCK && name != SPEC_TEMP {
+        // An interrupted first start leaves only these files.
+        if name != LOCK && name != SPEC_TEMP && name != ".gitignore" {
             bail!(
                 "{} is not a dev cluster and is not empty (it contains {}); choose a new or empty directory with \
                  --dir",
@@ -212,11 +215,12 @@ fn read(root: &Path) -> anyhow::Result<Option<Spec>> {
     }
 }
 
-/// Replaces a file atomically.
+/// Replaces a file atomically. Only the owner can read it, because settings may include a password.
 pub(super) fn write_atomically(path: &Path, text: &str) -> anyhow::Result<()> {
     let path_text = || path.display().to_string();
     let temp = path.with_extension("draft");
-    let mut file = File::create(&temp).with_context(path_text)?;
+    let mut file =
+        File::options().write(true).create(true).truncate(true).mode(0o600).open(&temp).with_context(path_text)?;
     file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).with_context(path_text)?;
     fs::rename(&temp, path).with_context(path_text)
 }

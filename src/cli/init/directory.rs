@@ -10,7 +10,7 @@ use anyhow::{Context as _, anyhow, bail};
 use dynamomini_common::env::Env;
 use dynamomini_common::text;
 use dynamomini_model::types::NodeName;
-use dynamomini_storage::create_directory;
+use dynamomini_storage::{create_directory, exclude_from_git};
 use dynamomini_transport::certs::authority::{Algorithm, CA_CERT};
 use dynamomini_transport::certs::{Authority, Subject, store};
 use ring::digest;
@@ -74,7 +74,9 @@ pub(super) fn read_lost_node(dir: &Path, cluster: &ExistingCluster, name: &NodeN
     };
     let path = dir.join(name.as_str()).join("node.toml");
     let corrupt = || format!("{} is corrupt", path.display());
-    let config: toml::Table = read_text(&path)?.parse().with_context(corrupt)?;
+    // The full error would quote the line, which may hold a password.
+    let config = read_text(&path)?.parse::<toml::Table>().map_err(|error| anyhow!("{}", error.message()));
+    let config = config.with_context(corrupt)?;
 
     // A founding member has its location in the member list.
     let members = config.get("members").and_then(toml::Value::as_array).into_iter().flatten();
@@ -160,7 +162,7 @@ fn forget_host(dir: &Path, lost: &HostEntry, replacement: &NewNode) -> anyhow::R
 
 fn write_shared_files(env: &Env, dir: &Path, plan: &Plan) -> anyhow::Result<()> {
     create_directory(dir).with_context(|| format!("failed to create the directory {}", dir.display()))?;
-    store::write_public(&dir.join(".gitignore"), "# This directory holds secrets.\n*\n", false)?;
+    exclude_from_git(dir).with_context(|| format!("failed to write .gitignore in {}", dir.display()))?;
 
     // The TLS libraries of some Redis clients lack Ed25519.
     let ca = Authority::create_with(env, &plan.settings.name, provision::CA_DAYS, Algorithm::Ecdsa)?;

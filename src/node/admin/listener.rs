@@ -43,6 +43,7 @@ pub enum AdminError {
 #[derive(Debug)]
 pub struct Admin {
     listener: TcpListener,
+    is_loopback: bool,
 }
 
 impl Admin {
@@ -55,7 +56,7 @@ impl Admin {
             io::ErrorKind::AddrInUse => AdminError::InUse(address),
             _ => AdminError::Socket { address, source },
         })?;
-        Ok(Self { listener })
+        Ok(Self { listener, is_loopback: address.ip().to_canonical().is_loopback() })
     }
 
     /// Returns the bound address.
@@ -70,13 +71,14 @@ impl Admin {
     /// but not ready.
     pub fn serve(self, env: &Env) -> AdminState {
         let state = AdminState::default();
-        env.spawn("admin/accept", accept(self.listener, state.clone(), env.clone()));
+        env.spawn("admin/accept", accept(self, state.clone(), env.clone()));
         state
     }
 }
 
 /// Runs the accept loop, limiting the number of concurrent connections.
-async fn accept(listener: TcpListener, state: AdminState, env: Env) {
+async fn accept(admin: Admin, state: AdminState, env: Env) {
+    let Admin { listener, is_loopback } = admin;
     let permits = Arc::new(Semaphore::new(limits::ADMIN_CONNECTIONS_MAX));
     loop {
         let next = async {
@@ -93,7 +95,7 @@ async fn accept(listener: TcpListener, state: AdminState, env: Env) {
                 let state = state.clone();
                 env.spawn("admin/connection", async move {
                     // The timeout keeps a slow client from holding a connection slot indefinitely.
-                    if timeout(limits::ADMIN_CONNECTION_TIMEOUT, serve(stream, state)).await.is_err() {
+                    if timeout(limits::ADMIN_CONNECTION_TIMEOUT, serve(stream, state, is_loopback)).await.is_err() {
                         tracing::debug!("admin connection timed out");
                     }
                     drop(permit);
@@ -108,7 +110,7 @@ async fn accept(listener: TcpListener, state: AdminState, env: Env) {
 }
 
 /// Serves a single request on a connection.
-async fn serve(stream: TcpStream, state: AdminState) {
+async fn serve(stream: TcpStream, state: AdminState, is_loopback: bool) {
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
         .header_read_timeout(limits::ADMIN_HEADERS_TIMEOUT)
@@ -120,8 +122,12 @@ async fn serve(stream: TcpStream, state: AdminState) {
     let service = service_fn(|request: Request<Incoming>| {
         let state = state.clone();
         async move {
-            let accepts_html = routes::accepts_html(request.headers());
-            let response = routes::handle(request.method(), request.uri().path(), accepts_html, &state).await;
+            let response = if is_loopback && routes::has_foreign_host(request.headers()) {
+                routes::reject_foreign_host()
+            } else {
+                let accepts_html = routes::accepts_html(request.headers());
+                routes::handle(request.method(), request.uri().path(), accepts_html, &state).await
+            };
             Ok::<_, Infallible>(response.map(body))
         }
     });

@@ -1,7 +1,10 @@
 //! Routes admin HTTP requests and builds the responses.
 
+use std::net::IpAddr;
+
 use dynamomini_doctor::StopVerdict;
 use hyper::header::HeaderValue;
+use hyper::http::uri::Authority;
 use hyper::{HeaderMap, Method, Response, StatusCode, header};
 use serde_json::{Value, json};
 
@@ -42,6 +45,23 @@ const POLICY: HeaderValue = HeaderValue::from_static(
 pub(crate) fn accepts_html(headers: &HeaderMap) -> bool {
     let accepted = headers.get(header::ACCEPT).and_then(|accepted| accepted.to_str().ok());
     accepted.is_some_and(|accepted| accepted.contains("text/html"))
+}
+
+/// Returns whether a request is addressed to a name that someone else may control. A web page can point its own name at
+/// the loopback address (DNS rebinding), but the browser still sends that name. Browsers never omit the header.
+pub(crate) fn has_foreign_host(headers: &HeaderMap) -> bool {
+    let Some(header) = headers.get(header::HOST) else { return false };
+    let Ok(authority) = Authority::try_from(header.as_bytes()) else { return true };
+    let host = authority.host();
+    let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+    // RFC 6761 reserves `localhost` and the names below it for the loopback address.
+    let is_localhost = host.rsplit('.').next().is_some_and(|domain| domain.eq_ignore_ascii_case("localhost"));
+    !is_address && !is_localhost
+}
+
+pub(crate) fn reject_foreign_host() -> Response<String> {
+    let text = "listen.admin is a loopback address, so the Host header must be localhost or an IP address\n";
+    response(StatusCode::FORBIDDEN, TEXT, text.to_owned())
 }
 
 /// Handles one request.
