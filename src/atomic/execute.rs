@@ -37,6 +37,7 @@ pub(super) struct Environment {
     pub(super) draft: Arc<Draft>,
     pub(super) interpreter: Option<Arc<dyn Interpreter>>,
     pub(super) now_ms: u64,
+    pub(super) ttl_start_ms: u64,
     pub(super) default_expiry: Option<u64>,
     /// Whether a snapshot may start while the keys of a `FLUSHDB` have records. Release 0.4.0 would back those keys up.
     pub(super) may_snapshot_after_flush: bool,
@@ -71,10 +72,11 @@ impl Environment {
                 Err(ServeError::loading())
             }
             Transaction::Commands { encoded, .. } => {
-                let Self { now_ms, default_expiry, .. } = *self;
+                let Self { now_ms, ttl_start_ms, default_expiry, .. } = *self;
                 let commands = &encoded.0;
                 let store = self.draft.clone();
-                let inputs = TransactionInputs { commands, store, now_ms, seed, default_expiry, has_blocked };
+                let inputs =
+                    TransactionInputs { commands, store, now_ms, ttl_start_ms, seed, default_expiry, has_blocked };
                 self.interpret(|interpreter| interpreter.transact(inputs)).transpose()?.map(Blob).map(Output::Reply)
             }
             Transaction::KeyCommand(key, command) => self.key_command(key, command, seed),
@@ -172,9 +174,16 @@ impl Environment {
             return Err(ServeError::Condition("the watched key has changed".to_owned()));
         }
 
-        let Self { now_ms, default_expiry, .. } = *self;
+        let Self { now_ms, ttl_start_ms, default_expiry, .. } = *self;
         let current = entry.value.map(|value| LiveValue { value: value.0, expires_at: entry.expires_at });
-        let inputs = Inputs { command: &command.encoded.0, current: current.as_ref(), now_ms, seed, default_expiry };
+        let inputs = Inputs {
+            command: &command.encoded.0,
+            current: current.as_ref(),
+            now_ms,
+            ttl_start_ms,
+            seed,
+            default_expiry,
+        };
         let effect = self.interpret(|interpreter| interpreter.interpret(inputs))?;
         let value = match effect.change {
             KeyChange::Keep => return Ok(Output::Reply(Blob(effect.reply))),

@@ -141,7 +141,7 @@ async fn expired_keys(
 /// Deletes some of the keys that are due. Returns whether further keys may be due.
 async fn delete_some(atomic: &AtomicNamespaces, place: &Place) -> Result<bool, ServeError> {
     let coordinator = atomic.coordinator();
-    let now_ms = coordinator.env.wall_ms();
+    let now_ms = coordinator.env.expiry_ms();
     let summaries = coordinator.replica.summaries();
     let keys = summaries.take_keys_to_delete(&place.keyspace, now_ms, STEP_KEYS);
     if keys.is_empty() {
@@ -157,7 +157,7 @@ async fn delete_some(atomic: &AtomicNamespaces, place: &Place) -> Result<bool, S
     let user_keys = keys.iter().filter_map(|key| record::split_namespaced_key(&key.key));
     let transactions: Vec<Transaction> = user_keys.map(|(_, key)| Transaction::Expire(Blob(key))).collect();
     let outcomes = atomic.submit_apart(&place.namespace, &transactions, Instant::now() + STEP_TIMEOUT).await;
-    let recheck_ms = coordinator.env.wall_ms().saturating_add(RECHECK_MS);
+    let recheck_ms = coordinator.env.expiry_ms().saturating_add(RECHECK_MS);
     summaries.requeue_keys_to_delete(&place.keyspace, keys, recheck_ms);
     outcomes.into_iter().try_for_each(|outcome| outcome.map(drop))?;
     Ok(has_more)

@@ -129,7 +129,7 @@ impl AtomicNamespaces {
                 record::decode(coordinator.locator.hash(), &record::namespaced_key(&namespace, &key), &record.0);
             let state = state.map_err(|error| ServeError::Invalid(format!("invalid record in the backup: {error}")))?;
             let live =
-                state.latest(coordinator.env.wall_ms()).and_then(|live| Some((live.value.clone()?, live.expires_at)));
+                state.latest(coordinator.env.expiry_ms()).and_then(|live| Some((live.value.clone()?, live.expires_at)));
             writes.extend(live.map(|(value, expires_at)| Transaction::Restore(key, Blob(value), expires_at)));
         }
         let outcomes = join_all(writes.into_iter().map(|write| self.submit(&namespace, write, scope.deadline))).await;

@@ -172,7 +172,7 @@ impl Sequencer {
         loop {
             let now = Instant::now();
             let awaited = self.stager.resume_if_ready(&mut self.runner, now);
-            let key_expires_in = self.runner.waiters.wake_expired_keys(env.wall_ms());
+            let key_expires_in = self.runner.waiters.wake_expired_keys(env.expiry_ms());
             while let Ok(request) = inbox.try_recv() {
                 self.runner.push(request, now);
             }
@@ -582,7 +582,8 @@ impl Sequencer {
     /// Starts a batch in the draft.
     fn begin(&mut self, storage: &Storage, space: Space) -> Result<Environment, ServeError> {
         let Storage { coordinator, place, view, .. } = storage;
-        let now_ms = coordinator.env.wall_ms();
+        let time = coordinator.env.time_bounds().ok_or_else(ServeError::unknown_time)?;
+        let now_ms = time.earliest_ms;
         let policy = policy(view, &place.namespace)?;
         let quota = coordinator.replica.quota_check(&place.register.storage_key.key);
         // To know its growth, a write must load the old value. A cache that can evict is spared that.
@@ -599,7 +600,7 @@ impl Sequencer {
         self.runner.quota = quota;
         self.runner.responsive.insert(coordinator.id, true);
 
-        let default_expiry = policy.ttl.map(|ttl| now_ms.saturating_add(millis(ttl)));
+        let default_expiry = policy.ttl.map(|ttl| time.latest_ms.saturating_add(millis(ttl)));
         let has_flush = self.draft.register.header.flush_number().is_some();
         let may_snapshot_after_flush =
             has_flush && view.others().all(|member| coordinator.peer(member).is_newer_than_0_4());
@@ -607,6 +608,7 @@ impl Sequencer {
             draft: self.lent_draft.clone(),
             interpreter: coordinator.interpreter.get().cloned(),
             now_ms,
+            ttl_start_ms: time.latest_ms,
             default_expiry,
             may_snapshot_after_flush,
             stored_bytes: self.stored_bytes.clone(),

@@ -210,7 +210,7 @@ pub(super) async fn run(atomic: Arc<AtomicNamespaces>) {
 async fn sweep(atomic: &Arc<AtomicNamespaces>, place: &Place, progress: &mut SweepHistory) -> Result<(), ServeError> {
     let base = atomic.coordinator();
     let write_counts = || base.replica.trees().write_counts(&place.keyspace);
-    if write_counts().is_none_or(|writes| progress.is_clean(writes, base.env.wall_ms())) {
+    if write_counts().is_none_or(|writes| progress.is_clean(writes, base.env.expiry_ms())) {
         return Ok(());
     }
     // Every internal record was chosen through the register, so a namespace without a register has none.
@@ -237,7 +237,7 @@ async fn sweep(atomic: &Arc<AtomicNamespaces>, place: &Place, progress: &mut Swe
         let needs_flush = header != flushed || !header.snapshots.is_empty() || !header.leases.is_empty();
         progress.bookkeeping = clean.filter(|_| !needs_flush);
     }
-    if !is_clean(progress.roots, writes.user_data, base.env.wall_ms()) {
+    if !is_clean(progress.roots, writes.user_data, base.env.expiry_ms()) {
         progress.roots = None;
         progress.roots = free_unreferenced(atomic, place, writes.user_data).await?;
     }
@@ -449,7 +449,7 @@ async fn referring_entry(
     let storage_key = base.locator.locate(&place.keyspace, &owner).storage_key;
     let Some(record) = base.replica.fetch(vec![storage_key.clone()]).await?.pop().flatten() else { return Ok(None) };
     let entry = entry_of(&base.replica.decode(&storage_key.key, &record)?);
-    let is_expired = entry.expires_at.is_some_and(|at| at <= base.env.wall_ms());
+    let is_expired = entry.expires_at.is_some_and(|at| at <= base.env.expiry_ms());
     let header = entry.value.as_ref().and_then(|value| Header::decode(value));
     Ok((!is_expired && header.is_some_and(|header| header.root_key() == root_key)).then_some(entry))
 }

@@ -99,6 +99,7 @@ impl Fixture {
             draft: Arc::default(),
             interpreter: Some(counters.clone()),
             now_ms: 1_000,
+            ttl_start_ms: 1_000,
             default_expiry: None,
             may_snapshot_after_flush: false,
             stored_bytes: Arc::new(|key: &[u8]| if key.starts_with(b"bulk") { BULK_BYTES } else { 0 }),

@@ -20,6 +20,7 @@ pub mod batch;
 mod block;
 pub(crate) mod choose;
 pub mod chunk_timeout;
+mod clock;
 pub mod create;
 pub mod data_file;
 pub mod directory;

@@ -231,7 +231,7 @@ impl<F: FnMut(RestoreEvent) -> anyhow::Result<()>> RestoreJob<'_, F> {
 
     /// Replaces the data of an atomic namespace that `loader` has locked.
     async fn replace(&mut self, env: &Env, name: &Namespace, loader: &Loader) -> anyhow::Result<()> {
-        let now_ms = env.wall_ms();
+        let now_ms = crate::clock::with_cluster_time(env, self.client).await?.expiry_ms();
         let mut next_record = || {
             while let Some(saved) = self.batcher.reader.next_record_in(Some(name), &self.batcher.selection.prefix)? {
                 let SavedRecord { position, record, state, .. } = saved;

@@ -42,6 +42,18 @@ impl Client {
         }
     }
 
+    /// Returns the time by which the cluster judges expiry, in milliseconds since the Unix epoch.
+    ///
+    /// # Errors
+    /// Fails if no node responds.
+    #[doc(hidden)]
+    pub async fn cluster_time_ms(&self) -> Result<u64, ClientError> {
+        match self.call(self.deadline(None)).send(self.any_node(), Request::Clock).await? {
+            Reply::Clock(cluster_ms) => Ok(cluster_ms),
+            _ => Err(unexpected()),
+        }
+    }
+
     /// Returns the membership as one node sees it. The request goes to the node set with `ClientBuilder::pin`, or to
     /// any available node if the client is not pinned.
     ///

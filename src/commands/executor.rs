@@ -2,6 +2,7 @@
 //! namespace.
 
 use bytes::Bytes;
+use dynamomini_common::env::TimeBounds;
 use dynamomini_common::knobs::Knob;
 use dynamomini_model::collection::{EncodedValue, Value, ValueKind};
 use dynamomini_model::event_flags::{EventFlag, EventFlags};
@@ -175,9 +176,9 @@ impl<S: Storage> Executor<S> {
     /// Parses a plain write. A compressed payload can be much larger than its command, and a command that fails writes
     /// nothing, so no other limit of a transaction covers the decoding.
     fn parse_put(&mut self, parse: ParsePut, args: &[Bytes]) -> Result<Put, CommandError> {
-        let now_ms = self.context.now_ms;
+        let time = TimeBounds { earliest_ms: self.context.now_ms, latest_ms: self.context.ttl_start_ms };
         let mut reserved = 0;
-        parse(args, now_ms, &mut |bytes: usize| {
+        parse(args, time, &mut |bytes: usize| {
             let Some(growth @ 1..) = bytes.checked_sub(reserved) else { return Ok(()) };
             reserved = bytes;
             self.decoded_bytes += growth as u64;

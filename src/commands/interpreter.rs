@@ -65,11 +65,12 @@ impl Interpreter for CommandInterpreter {
     }
 
     fn transact(&self, inputs: TransactionInputs<'_>) -> Option<Bytes> {
-        let TransactionInputs { commands, store, now_ms, seed, default_expiry, has_blocked } = inputs;
+        let TransactionInputs { commands, store, now_ms, ttl_start_ms, seed, default_expiry, has_blocked } = inputs;
         let Some(Message { resp3, access, body }) = envelope::decode_atomic(commands) else {
             return Some(Reply::Error(UNSUPPORTED).encode(false));
         };
-        let mut executor = Executor::new(AllKeys::new(store, access), UpdateContext { now_ms, seed, default_expiry });
+        let mut executor =
+            Executor::new(AllKeys::new(store, access), UpdateContext { now_ms, ttl_start_ms, seed, default_expiry });
         executor.has_blocked = has_blocked;
         executor.storage.is_single_command = matches!(body, Body::Command(_));
 
@@ -210,7 +211,14 @@ mod tests {
     }
 
     fn effect(caller: Caller, line: &str, current: Option<&LiveValue>) -> Effect {
-        interpret(Inputs { command: &encode(caller, line), current, now_ms: NOW_MS, seed: 0, default_expiry: None })
+        interpret(Inputs {
+            command: &encode(caller, line),
+            current,
+            now_ms: NOW_MS,
+            ttl_start_ms: NOW_MS,
+            seed: 0,
+            default_expiry: None,
+        })
     }
 
     /// Runs a command on a key that does not exist, and returns the value that the command stores.
@@ -274,7 +282,14 @@ mod tests {
     fn spop_depends_only_on_the_seed() {
         let (set, command) = (created_by("sadd k a b c d"), encode(ADMIN, "spop k"));
         let pop = |seed| {
-            interpret(Inputs { command: &command, current: Some(&set), now_ms: NOW_MS, seed, default_expiry: None })
+            interpret(Inputs {
+                command: &command,
+                current: Some(&set),
+                now_ms: NOW_MS,
+                ttl_start_ms: NOW_MS,
+                seed,
+                default_expiry: None,
+            })
         };
         assert!((0..64).all(|seed| pop(seed) == pop(seed)));
         assert_eq!((0..64).map(|seed| pop(seed).reply).collect::<BTreeSet<_>>().len(), 4);
@@ -284,7 +299,8 @@ mod tests {
     fn transaction(caller: Caller, lines: &[&str], current: Option<&LiveValue>) -> (KeyChange, Option<String>) {
         let split = |line: &&str| line.split(' ').map(|argument| argument.to_owned().into()).collect();
         let command = &envelope::encode_transaction(caller, &lines.iter().map(split).collect::<Vec<Args>>()).unwrap();
-        let effect = interpret(Inputs { command, current, now_ms: NOW_MS, seed: 0, default_expiry: None });
+        let effect =
+            interpret(Inputs { command, current, now_ms: NOW_MS, ttl_start_ms: NOW_MS, seed: 0, default_expiry: None });
         match dynamomini_wire::blob::decode(&effect.reply).unwrap() {
             TransactionReply::Committed(_) => (effect.change, None),
             TransactionReply::Aborted(error) => (effect.change, Some(error)),
@@ -315,7 +331,14 @@ mod tests {
         let valid = envelope::encode_transaction(ADMIN, &commands).unwrap();
         for (index, byte) in (0..valid.len()).flat_map(|index| [0, 1, 2, 0x7f, 0xff].map(|byte| (index, byte))) {
             let command = &[&valid[..index], &[byte], &valid[index + 1..]].concat().into();
-            let effect = interpret(Inputs { command, current: None, now_ms: NOW_MS, seed: 0, default_expiry: None });
+            let effect = interpret(Inputs {
+                command,
+                current: None,
+                now_ms: NOW_MS,
+                ttl_start_ms: NOW_MS,
+                seed: 0,
+                default_expiry: None,
+            });
             assert!(!effect.reply.is_empty());
         }
     }
@@ -329,7 +352,14 @@ mod tests {
         commands.extend(["keys k", "nope k", "lmpop 0 k left", "lmpop 9 k left"].map(|line| encode(ADMIN, line)));
 
         for command in &commands {
-            let effect = interpret(Inputs { command, current: None, now_ms: NOW_MS, seed: 0, default_expiry: None });
+            let effect = interpret(Inputs {
+                command,
+                current: None,
+                now_ms: NOW_MS,
+                ttl_start_ms: NOW_MS,
+                seed: 0,
+                default_expiry: None,
+            });
             assert!(effect.change == KeyChange::Keep && effect.reply.starts_with(b"-ERR "), "{command:?}: {effect:?}");
         }
     }

@@ -263,7 +263,7 @@ mod tests {
     /// Runs commands with and without an index, and checks that the results are the same. Returns the number of
     /// commands that ran on the index.
     fn compare(caller: Caller, lines: impl Iterator<Item = String>) -> usize {
-        let context = UpdateContext { now_ms: 1, seed: 0, default_expiry: None };
+        let context = UpdateContext { now_ms: 1, ttl_start_ms: 1, seed: 0, default_expiry: None };
         let mut plain = Executor::new(OneKey::new(Some("k".into()), None, caller).unwrap(), context);
         let mut indexed = plain.clone();
         let mut runner = IndexingRunner::default();

@@ -67,7 +67,8 @@ mod tests {
         let command = &envelope::encode_series(caller, &commands.iter().collect::<Vec<_>>());
         assert!(!envelope::is_expensive(command));
         let current = LiveValue { value: "1".repeat(length).into(), expires_at: None };
-        let inputs = Inputs { command, current: Some(&current), now_ms: 1, seed: 0, default_expiry: None };
+        let inputs =
+            Inputs { command, current: Some(&current), now_ms: 1, ttl_start_ms: 1, seed: 0, default_expiry: None };
         let effect = interpreter().interpret(inputs);
 
         let outputs = envelope::decode_series_reply(&effect.reply).unwrap();

@@ -190,6 +190,7 @@ fn run_as(map: &Arc<Map>, access: Access, lines: &str) -> String {
         commands: &envelope::encode_atomic(&Message { resp3: false, access, body }, false),
         store: map.clone(),
         now_ms: NOW_MS,
+        ttl_start_ms: NOW_MS,
         seed,
         default_expiry: None,
         has_blocked: false,

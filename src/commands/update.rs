@@ -6,6 +6,7 @@
 //! the first phase, to reject bad arguments early. An owner of the key runs both, possibly several times.
 
 use bytes::Bytes;
+use dynamomini_common::env::TimeBounds;
 use dynamomini_model::collection::{Edit, EncodedValue, Value, ValueKind};
 use dynamomini_model::event_flags::EventFlag;
 use dynamomini_wire::command::{Expiry, Inputs, KeyPage, LiveValue};
@@ -24,7 +25,7 @@ pub type ReadAll = fn(&[Bytes], Vec<KeyState>) -> CommandResult;
 pub type Store = fn(&[Bytes], Vec<KeyState>) -> Result<Value, CommandError>;
 
 /// Parses the arguments of a plain write, given the current time in milliseconds since the Unix epoch.
-pub type ParsePut = fn(&[Bytes], u64, Reserve<'_>) -> Result<Put, CommandError>;
+pub type ParsePut = fn(&[Bytes], TimeBounds, Reserve<'_>) -> Result<Put, CommandError>;
 
 /// Sets the memory that a [`ParsePut`] function holds in addition to its arguments. Fails if that much is not available.
 pub type Reserve<'a> = &'a mut dyn FnMut(usize) -> Result<(), CommandError>;
@@ -108,6 +109,8 @@ pub(crate) fn update<'a>(apply: impl FnOnce(UpdateContext, KeyState) -> UpdateRe
 pub struct UpdateContext {
     /// The current time in milliseconds since the Unix epoch.
     pub now_ms: u64,
+    /// The time from which a new TTL counts. It is later than `now_ms` while the clocks leave the time in doubt.
+    pub ttl_start_ms: u64,
     pub seed: u64,
     /// The time at which a value that is written with [`Expiry::NamespaceDefault`] expires, if any.
     pub default_expiry: Option<u64>,
@@ -115,7 +118,12 @@ pub struct UpdateContext {
 
 impl From<Inputs<'_>> for UpdateContext {
     fn from(inputs: Inputs<'_>) -> Self {
-        Self { now_ms: inputs.now_ms, seed: inputs.seed, default_expiry: inputs.default_expiry }
+        Self {
+            now_ms: inputs.now_ms,
+            ttl_start_ms: inputs.ttl_start_ms,
+            seed: inputs.seed,
+            default_expiry: inputs.default_expiry,
+        }
     }
 }
 

@@ -410,7 +410,7 @@ impl WatchPoll<'_> {
                 policy.conflict,
                 coordinator.locator.hash().position_in(self.keyspace.namespace(), &key),
                 &state?,
-                coordinator.env.wall_ms(),
+                coordinator.env.expiry_ms(),
             );
             if self.keys_only {
                 found.siblings.iter_mut().for_each(|sibling| sibling.value = Blob::default());

@@ -50,7 +50,7 @@ pub async fn direct_get(
     let decode = |record| coordinator.replica.decode(&storage_key.key, record);
     let state = stored.as_ref().map_or_else(|| Ok(Siblings::new()), decode)?;
     let conflict = policy(&view, &namespace)?.conflict;
-    let wall_ms = coordinator.env.wall_ms();
+    let wall_ms = coordinator.env.expiry_ms();
     if state.has_expired(conflict, wall_ms) {
         return Err(ServeError::Unavailable("the key has expired, and a coordinator must delete it".to_owned()));
     }
@@ -88,7 +88,7 @@ pub async fn find_duplicates(
         Fetched::Missing | Fetched::Unconfirmed | Fetched::Digest(_) => Siblings::new(),
     };
 
-    let (conflict, wall_ms) = (policy(&view, &namespace)?.conflict, coordinator.env.wall_ms());
+    let (conflict, wall_ms) = (policy(&view, &namespace)?.conflict, coordinator.env.expiry_ms());
     let versions = state.versions().iter().filter(|version| version.is_minted() && !state.is_restored(version));
     Ok(DuplicatesReply {
         versions: versions.map(|version| (version.dot, version.request)).collect(),

@@ -56,7 +56,7 @@ impl ExpiredRead<'_> {
 
         let mut may_repeat = !self.is_sloppy;
         loop {
-            let wall_ms = coordinator.env.wall_ms();
+            let wall_ms = coordinator.env.expiry_ms();
             let read = to_result(&state, wall_ms);
             if !state.has_expired(self.conflict, wall_ms) {
                 return Ok(read);

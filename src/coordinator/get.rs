@@ -134,7 +134,7 @@ impl Get {
     /// Responds with the state that a read has found. If the value has expired, and the read is at a level that
     /// consensus can serve, the key is deleted first.
     fn finish(self, location: KeyLocation, found: PartialState, scope: &OwnedScope, respond: impl Respond<KeyRead>) {
-        let wall_ms = self.coordinator.env.wall_ms();
+        let wall_ms = self.coordinator.env.expiry_ms();
         let uses_consensus = |level: ReadLevel| matches!(level.mode, ReadMode::Linearizable | ReadMode::Joint);
         let has_expired = found.state.has_expired(self.policy.conflict, wall_ms);
         if !has_expired || !uses_consensus(self.strongest_level(&location)) {

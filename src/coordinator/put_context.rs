@@ -48,6 +48,8 @@ pub struct PutSettings {
     pub policy: NamespacePolicy,
     /// The time limit that keeps a delayed overwrite from replacing versions written after the overwrite was sent.
     pub(crate) cutoff: OverwriteCutoff,
+    /// The time from which TTLs count, or `None` if no item has one.
+    ttl_start_ms: Option<u64>,
 }
 
 impl PutSettings {
@@ -69,7 +71,12 @@ impl PutSettings {
             sites = sites.max(sites_of(Verb::Read, None));
         }
 
+        let has_ttl = |item: &PutItem| item.value.is_some() && item.ttl.or(policy.ttl).is_some();
+        let needs_time = put.mode.expires_at.is_none() && request.items.iter().any(has_ttl);
+        let ttl_start_ms = needs_time.then(|| ttl_start_ms(&shared.env, scope)).transpose()?;
+
         Ok(Self {
+            ttl_start_ms,
             copies: view.copies(&request.namespace).unwrap_or(Copies::settled(policy.n)),
             needed,
             sites,
@@ -84,6 +91,13 @@ impl PutSettings {
     pub(crate) fn last_wins(&self) -> bool {
         self.policy.conflict == ConflictPolicy::LastWriteWins
     }
+}
+
+/// Returns the time at which the client sent the request, so that transit time does not extend a TTL.
+fn ttl_start_ms(env: &Env, scope: RequestScope<'_>) -> Result<u64, ServeError> {
+    let time = env.time_bounds().ok_or_else(ServeError::unknown_time)?;
+    let waited = scope.sent.map_or(Duration::ZERO, |sent| sent.elapsed());
+    Ok(time.latest_ms.saturating_sub(millis(waited)))
 }
 
 /// Rejects a request that is too large. Returns the total size of its keys and values.
@@ -220,16 +234,13 @@ impl PutContext {
         if self.header.retry { item.request.sent_twice() } else { item.request.without_retry_flag() }
     }
 
-    /// Returns the expiry time of an item. The TTL counts from when the client sent the request, so transit time does
-    /// not extend it.
+    /// Returns the expiry time of an item.
     pub(crate) fn expires_at(&self, item: &PutItem) -> Option<u64> {
         // A tombstone has no expiry. With one, it would look like an expired value that was stripped.
         item.value.as_ref()?;
         self.mode.expires_at.unwrap_or_else(|| {
             let ttl = item.ttl.or(self.settings.policy.ttl)?;
-            let waited = self.scope.sent.map_or(Duration::ZERO, |sent| sent.elapsed());
-            let sent_ms = self.shared.env.wall_ms().saturating_sub(millis(waited));
-            Some(sent_ms.saturating_add(millis(ttl)))
+            Some(self.settings.ttl_start_ms?.saturating_add(millis(ttl)))
         })
     }
 }

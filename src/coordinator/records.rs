@@ -84,7 +84,7 @@ pub fn page<'a>(
         let keyspace = keyspace(&view, &namespace)?;
         // A backup includes the tombstones of explicit deletes, so that a restore applies those deletes. Expired records
         // are omitted.
-        let wall_ms = coordinator.env.wall_ms();
+        let wall_ms = coordinator.env.expiry_ms();
         let scan = Scan {
             coordinator,
             ring,

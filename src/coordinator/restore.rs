@@ -75,7 +75,7 @@ impl RestoredRecord {
         if stored.values().all(|state| state.versions().is_empty()) {
             return Ok(false);
         }
-        let (mut state, wall_ms) = (self.decode(base)?, base.env.wall_ms());
+        let (mut state, wall_ms) = (self.decode(base)?, base.env.expiry_ms());
         let had_value = state.live(wall_ms).next().is_some();
         stored.values().for_each(|stored| state.merge(stored));
         Ok(had_value && state.live(wall_ms).next().is_none())

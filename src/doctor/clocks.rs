@@ -12,8 +12,9 @@ const SKEW_WARNING_MS: i64 = 1_000;
 const SKEW_CRITICAL_MS: i64 = 60_000;
 
 /// Describes a clock's offset from the other clocks, if it is large enough to report.
-pub fn describe_clock_skew(offset_ms: i32) -> Option<String> {
-    (i64::from(offset_ms).abs() > SKEW_WARNING_MS).then(|| describe_offset(offset_ms.into()))
+pub fn describe_clock_skew(offset_ms: impl Into<i64>) -> Option<String> {
+    let offset_ms = offset_ms.into();
+    (offset_ms.saturating_abs() > SKEW_WARNING_MS).then(|| describe_offset(offset_ms))
 }
 
 fn describe_offset(offset_ms: i64) -> String {

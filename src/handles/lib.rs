@@ -133,7 +133,7 @@ impl NodeHandles {
     pub async fn local_value(&self, keyspace: &Keyspace, key: &[u8]) -> Result<Option<Bytes>, ServeError> {
         let storage_key = self.locator.locate(keyspace, key).storage_key;
         let state = self.replica.read_state(storage_key).await?;
-        Ok(state.latest(self.env.wall_ms()).and_then(|version| version.value.clone()))
+        Ok(state.latest(self.env.expiry_ms()).and_then(|version| version.value.clone()))
     }
 
     /// Lets an atomic namespace use the reserve of the local store, and returns the bytes that the reserve has left.

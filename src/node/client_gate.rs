@@ -15,6 +15,7 @@ use dynamomini_ownership::Rebalancer;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
+use crate::core::Core;
 use crate::exclusion::ExclusionState;
 
 /// The maximum time for which the gate stays closed while connections to peers are still being opened. Some of those
@@ -93,6 +94,26 @@ impl ClientGate {
     }
 }
 
+impl Core {
+    /// Checks whether the gate is open for a request that arrived at the given time, and the cluster's time is known.
+    pub(crate) fn is_current(&self, arrived: Instant) -> bool {
+        self.client_gate.is_open(arrived) && self.env.clock().is_known()
+    }
+
+    /// Waits until the gate is open, and then for the cluster's time.
+    pub(crate) async fn wait_until_current(&self) {
+        self.client_gate.pass().await;
+        self.wait_for_time().await;
+    }
+
+    /// Waits briefly for the cluster's time if it is unknown, unless no member is connected.
+    pub(crate) async fn wait_for_time(&self) {
+        if !self.env.clock().is_known() {
+            self.gossip.wait_for_clocks().await;
+        }
+    }
+}
+
 async fn catch_up(rebalancer: &Rebalancer) {
     let started = Instant::now();
     let is_current = rebalancer.catch_up(started + CATCH_UP_TIMEOUT).await;
@@ -103,6 +124,8 @@ async fn catch_up(rebalancer: &Rebalancer) {
     while rebalancer.peers.is_catalog_lost() && started.elapsed() < CATALOG_TIMEOUT {
         sleep(POLL_INTERVAL).await;
     }
+
+    rebalancer.gossip.wait_for_clocks().await;
 
     if is_current {
         tracing::debug!(waited = ?started.elapsed(), "accepting client requests");

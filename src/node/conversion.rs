@@ -48,7 +48,7 @@ pub(crate) fn check_keys(
                 stages: &stages,
                 work: &work,
             };
-            let wall_ms = coordinator.env.wall_ms();
+            let wall_ms = coordinator.env.expiry_ms();
             let page =
                 dynamomini_coordinator::scan(&coordinator, request, PageEnd::AtLimit, wall_ms, &|_| false, scope)
                     .await?;

@@ -274,6 +274,8 @@ impl Node {
     }
 
     async fn assemble(parts: Parts, env: &Env) -> Result<Self, StartError> {
+        // Nodes that share a process each have their own view of the time.
+        let env = &env.with_clock(Arc::default());
         let Parts { cluster, engine, endpoint, links, timeouts, admission_limits, clock_drift, hints_max, .. } = parts;
         let Parts { gossip, process, trees: trees_path, .. } = parts;
         let OwnershipParts { data_dir, joining, founding } = parts.ownership;
@@ -435,7 +437,7 @@ impl Node {
         }
 
         let provider = self.endpoint.provider();
-        let wall_ms = self.core.env.wall_ms();
+        let wall_ms = self.core.env.host_ms();
         let untrusted = |error: rustls::Error| RenewError::Untrusted(error.to_string());
         material.verify_chain(material.chain(), provider, wall_ms).map_err(untrusted)?;
 

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use dynamomini_common::env::ClusterClock;
 use dynamomini_common::env::millis;
 use dynamomini_common::headroom::Headroom;
 use dynamomini_coordinator::consensus;
@@ -261,7 +262,16 @@ impl LocalClient {
         let (interpreter, env) = (self.interpreter()?.clone(), &self.core().env);
         let (now_ms, seed) = (env.wall_ms(), env.rng("command").next_u64());
         let run = move || {
-            interpreter.interpret(Inputs { command: &command, current: None, now_ms, seed, default_expiry: None }).reply
+            interpreter
+                .interpret(Inputs {
+                    command: &command,
+                    current: None,
+                    now_ms,
+                    ttl_start_ms: now_ms,
+                    seed,
+                    default_expiry: None,
+                })
+                .reply
         };
         self.run_scripts(deadline, run).await
     }
@@ -302,8 +312,8 @@ impl LocalClient {
     ) -> Result<Bytes, ServeError> {
         // The request that is built below depends on the namespace's settings, so wait until this node's catalog is up
         // to date.
-        if !self.core().client_gate.is_open(Instant::now()) {
-            Box::pin(self.core().client_gate.pass()).await;
+        if !self.core().is_current(Instant::now()) {
+            Box::pin(self.core().wait_until_current()).await;
         }
         let bytes = request.key.len() + request.command.len();
         let submission = consensus::command(self.core(), request)?;
@@ -330,9 +340,14 @@ impl LocalClient {
         outcome.is_err_and(|error| error.code() == Some(ErrorCode::Loading))
     }
 
-    /// Checks whether [`LocalClient::wait_until_current`] would return at once.
+    /// Returns the node's view of the cluster's time.
+    pub fn clock(&self) -> Arc<ClusterClock> {
+        self.core().env.clock().clone()
+    }
+
+    /// Checks whether [`LocalClient::wait_until_current`] has nothing to wait for.
     pub fn is_current(&self) -> bool {
-        self.core().client_gate.is_open(Instant::now())
+        self.core().is_current(Instant::now())
     }
 
     /// Runs encoded commands in an atomic namespace, and returns their reply. The commands are queued when the future
@@ -560,7 +575,7 @@ impl LocalClient {
 
     /// Waits until the node has learned the revocations and the layout that it may have missed while it was down.
     pub async fn wait_until_current(&self) {
-        self.core().client_gate.pass().await;
+        self.core().wait_until_current().await;
     }
 
     /// Creates a namespace with the settings of `template`, unless the namespace already exists. On success, this

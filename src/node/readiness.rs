@@ -3,7 +3,7 @@
 //! A node is ready if it is a useful place to send requests. A load balancer drops the nodes that are not, so a problem
 //! counts only if other nodes are likely to be better off.
 
-use dynamomini_doctor::Levels;
+use dynamomini_doctor::{Levels, describe_clock_skew};
 use dynamomini_gossip::members::peer::Access;
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::types::{Namespace, NodeId, PartitionId};
@@ -50,7 +50,8 @@ fn reasons(core: &Core, needs_space: impl Fn() -> bool, quorum_problems: Vec<Str
         reasons.push("gossip has not started: advertise.gossip does not resolve to an address yet".to_owned());
     }
 
-    reasons.extend(base.peers.endpoint().chain().iter().find_map(|link| certificate_problem(link, base.env.wall_ms())));
+    reasons.extend(base.peers.endpoint().chain().iter().find_map(|link| certificate_problem(link, base.env.host_ms())));
+    reasons.extend(clock_problem(base.env.host_ms(), base.env.wall_ms()));
     reasons.extend(
         core.atomic.unconverted(&core.view()).next().map(|name| format!("namespace {name} {CONVERSION_PENDING}")),
     );
@@ -59,6 +60,13 @@ fn reasons(core: &Core, needs_space: impl Fn() -> bool, quorum_problems: Vec<Str
     reasons.truncate(REASONS_MAX - 1);
     reasons.extend(recovery::not_ready_reason(&core.repairer));
     reasons
+}
+
+/// Describes the problem if a majority of the known clocks contradicts the host's.
+fn clock_problem(host_ms: u64, cluster_ms: u64) -> Option<String> {
+    let distance = i64::try_from(host_ms.abs_diff(cluster_ms)).unwrap_or(i64::MAX);
+    let skew = describe_clock_skew(if host_ms > cluster_ms { distance } else { -distance })?;
+    Some(format!("the clock of this node is {skew} the other members' clocks: synchronize it with NTP"))
 }
 
 /// Returns a description of the problem if this certificate has expired or is not valid yet, either of which makes

@@ -24,7 +24,7 @@ pub(crate) fn check(base: &NodeHandles, from: &Identity, request: &Request) -> R
     let (name, grants) = match from {
         // A node that gossips or requests the cluster view is not necessarily a known member yet, so membership is not
         // required here. The request handler checks that the node belongs to this cluster.
-        Identity::Node(_) if matches!(request, Request::Gossip(_) | Request::View) => return Ok(()),
+        Identity::Node(_) if matches!(request, Request::Gossip(_) | Request::View | Request::Clock) => return Ok(()),
         // A joining node checks that it fits before gossip has introduced it to every member.
         Identity::Node(_) if matches!(request, Request::Layout(LayoutRequest::Capacity)) => return Ok(()),
         // A joining node needs the catalog before it is a member. Any node may therefore fetch the layout and the

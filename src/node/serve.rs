@@ -344,20 +344,20 @@ impl Serve {
         Box::pin(self.answer(caller, Ok(traced)))
     }
 
-    /// Checks whether this node may lack a layout or catalog that the request depends on.
+    /// Checks whether this node may lack a layout, a catalog or the time that the request depends on.
     fn may_be_outdated(&self, caller: &Caller<'_>, traced: &Traced) -> bool {
         let core = &self.0;
         match caller.identity {
             // A forwarded request refers to a namespace by name. If the sender's layout is newer, the namespace may
             // have been created, or dropped and created again, in a change that this node has not seen yet.
             Identity::Node(_) => {
-                traced.request.namespace().is_some() && traced.layout.is_some_and(|sent| sent > core.view().version())
+                traced.request.namespace().is_some()
+                    && (traced.layout.is_some_and(|sent| sent > core.view().version()) || !core.env.clock().is_known())
             }
             // `Status` and `Members` requests do not wait for this node to catch up, because they help to diagnose why
             // a node cannot reach its peers.
             Identity::Client { .. } | Identity::Admin(_) => {
-                !core.client_gate.is_open(caller.arrived)
-                    && !matches!(traced.request, Request::Status | Request::Members)
+                !core.is_current(caller.arrived) && !matches!(traced.request, Request::Status | Request::Members)
             }
         }
     }
@@ -378,12 +378,14 @@ impl Serve {
     }
 
     async fn catch_up(&self, caller: &Caller<'_>, traced: &Traced) -> Result<(), ServeError> {
-        if let (Identity::Node(name), Some(version)) = (caller.identity, traced.layout) {
-            let deadline = caller.with_deadline_for(&traced.request).deadline;
-            return self.0.rebalancer.learn_from(ClusterHash::node_id(name), version, deadline).await;
-        }
-        self.0.client_gate.pass().await;
-        Ok(())
+        let Identity::Node(name) = caller.identity else {
+            self.0.wait_until_current().await;
+            return Ok(());
+        };
+        self.0.wait_for_time().await;
+        let Some(version) = traced.layout.filter(|sent| *sent > self.0.view().version()) else { return Ok(()) };
+        let deadline = caller.with_deadline_for(&traced.request).deadline;
+        self.0.rebalancer.learn_from(ClusterHash::node_id(name), version, deadline).await
     }
 
     fn admission(&self, caller: &Caller<'_>) -> &Arc<Admission> {
@@ -558,7 +560,10 @@ impl Serve {
             Request::IsFull => Ok(Reply::IsFull(core.replica.is_full())),
             Request::OpenStoreReserve(name) => Box::pin(core.open_reserve(&name)).await.map(Reply::StoreReserve),
             Request::MemoryLow => dynamomini_quota::on_memory_low(core, from).map(|()| Reply::Done),
-            Request::Clock => Ok(Reply::Clock(core.env.wall_ms())),
+            Request::Clock if matches!(from, Identity::Node(_)) => Ok(Reply::Clock(core.env.host_ms())),
+            Request::Clock => {
+                core.env.time_bounds().map(|time| Reply::Clock(time.earliest_ms)).ok_or_else(ServeError::unknown_time)
+            }
             Request::Drain => Box::pin(core.in_flight.drained()).map(|()| Ok(Reply::Done)).await,
             Request::IdleTimes(hashes) => core.replica.idle_times(&hashes).map(Reply::IdleTimes),
             Request::Layout(order) => Box::pin(self.layout(order, scope.deadline)).await,
@@ -634,7 +639,7 @@ impl Serve {
             ClientKind::Native => PageEnd::AtLimit,
         };
         let mut page =
-            dynamomini_coordinator::scan(coordinator, scan, page_end, coordinator.env.wall_ms(), &|_| false, scope)
+            dynamomini_coordinator::scan(coordinator, scan, page_end, coordinator.env.expiry_ms(), &|_| false, scope)
                 .instrument(span)
                 .await?;
         if let Some(flushed) = flushed.filter(|flushed| !flushed.is_empty()) {
@@ -675,7 +680,7 @@ impl Serve {
             &core.coordinator,
             &namespace,
             r,
-            core.env.wall_ms(),
+            core.env.expiry_ms(),
             exact_up_to,
             &|_| false,
             scope,

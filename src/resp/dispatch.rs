@@ -185,9 +185,10 @@ async fn read_sources(scope: &CommandScope, command: &Command, args: &[Bytes]) -
 }
 
 async fn put(scope: &CommandScope, parse: ParsePut, args: &[Bytes]) -> CommandResult {
+    let time = scope.time_bounds().await?;
     let mut reservation = scope.budget.reservation();
     let mut is_large = false;
-    let parsed = parse(args, scope.now_ms(), &mut |bytes| {
+    let parsed = parse(args, time, &mut |bytes| {
         is_large = bytes > DECODED_INLINE_MAX || !scope.budget.fits(bytes);
         if is_large { Err(CommandError::values_too_large()) } else { reservation.set(bytes) }
     });
@@ -202,10 +203,10 @@ async fn put(scope: &CommandScope, parse: ParsePut, args: &[Bytes]) -> CommandRe
 async fn put_large(scope: &CommandScope, parse: ParsePut, args: &[Bytes]) -> CommandResult {
     let scope = scope.after_earlier_commands().await?;
     let mut reservation = scope.budget.reservation();
-    let now_ms = scope.now_ms();
+    let time = scope.time_bounds().await?;
     let owned_args = args.to_vec();
     let job = move || {
-        let parsed = parse(&owned_args, now_ms, &mut |bytes| reservation.set(bytes));
+        let parsed = parse(&owned_args, time, &mut |bytes| reservation.set(bytes));
         (parsed, reservation)
     };
     let decoded = scope.server.decoders.run(job).await;

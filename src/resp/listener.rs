@@ -120,6 +120,7 @@ impl StreamListener {
 
 /// Registers an interpreter with the node, and creates the state that the connections share.
 fn new_server(node: LocalClient, settings: Settings, port: u16, env: &Env) -> Arc<Server> {
+    let env = &env.with_clock(node.clock());
     let scripts = register_interpreter(&node, settings.scripts, env);
     Server::new(node, scripts, settings, port, env)
 }

@@ -17,6 +17,7 @@ use dynamomini_commands::envelope::{Caller, CommandOutput, TransactionReply};
 use dynamomini_commands::reply::{CommandError, CommandResult, ErrorKind, Reply};
 use dynamomini_commands::update::{KeyState, UpdateContext};
 use dynamomini_common::env::Backoff;
+use dynamomini_common::env::TimeBounds;
 use dynamomini_model::collection;
 use dynamomini_model::collection::Value;
 use dynamomini_model::types::{Condition, Consistency, Namespace};
@@ -87,9 +88,12 @@ pub(super) struct KeyWrite {
 }
 
 impl CommandScope {
-    /// Returns the current time in milliseconds since the Unix epoch.
-    pub(super) fn now_ms(&self) -> u64 {
-        self.server.env.wall_ms()
+    /// Returns the bounds of the time, for a write with a TTL.
+    pub(super) async fn time_bounds(&self) -> Result<TimeBounds, CommandError> {
+        if !self.server.env.clock().is_known() {
+            Box::pin(self.server.local.wait_until_current()).await;
+        }
+        self.server.env.time_bounds().ok_or_else(|| CommandError::unavailable(ServeError::unknown_time().reason()))
     }
 
     /// Returns the current time and a random seed for a read command that runs at the listener.
@@ -97,7 +101,14 @@ impl CommandScope {
         // The seed is derived from a request ID, which is unique and starts at a random value. This is much cheaper
         // than creating a random number generator.
         let id = self.server.local.next_request();
-        UpdateContext { now_ms: self.now_ms(), seed: id.client ^ id.sequence, default_expiry: None }
+        let env = &self.server.env;
+        let time = env.time_bounds().unwrap_or_else(|| TimeBounds::exact(env.wall_ms()));
+        UpdateContext {
+            now_ms: time.earliest_ms,
+            ttl_start_ms: time.latest_ms,
+            seed: id.client ^ id.sequence,
+            default_expiry: None,
+        }
     }
 
     pub(super) fn principal(&self) -> Result<&Principal, CommandError> {

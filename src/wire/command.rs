@@ -93,6 +93,8 @@ pub struct Inputs<'a> {
     pub current: Option<&'a LiveValue>,
     /// The current time in milliseconds since the Unix epoch.
     pub now_ms: u64,
+    /// The time from which a new TTL counts. It is later than `now_ms` while the clocks leave the time in doubt.
+    pub ttl_start_ms: u64,
     /// The seed for commands that choose at random.
     pub seed: u64,
     /// The time at which a value with [`Expiry::NamespaceDefault`] expires, if the namespace has a TTL.
@@ -200,6 +202,8 @@ pub struct TransactionInputs<'a> {
     pub store: Arc<dyn Store>,
     /// The current time in milliseconds since the Unix epoch.
     pub now_ms: u64,
+    /// The time from which a new TTL counts. It is later than `now_ms` while the clocks leave the time in doubt.
+    pub ttl_start_ms: u64,
     /// A random number, from which the IDs of new collections are derived too.
     pub seed: u64,
     /// The time at which a value with [`Expiry::NamespaceDefault`] expires, if the namespace has a TTL.

@@ -92,6 +92,12 @@ impl Reason {
 }
 
 impl ServeError {
+    /// Returns the error for a request that depends on the time, at a node that has read no other member's clock.
+    #[doc(hidden)]
+    pub fn unknown_time() -> Self {
+        Self::Unavailable("this node has not reached another member to check its clock".to_owned())
+    }
+
     fn coded(code: ErrorCode, message: String) -> Self {
         Self::Coded(Box::new(CodedError { code, message, may_have_applied: false }))
     }

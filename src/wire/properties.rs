@@ -222,7 +222,7 @@ impl Request {
             Self::IsProgressing(_) | Self::Owner(_) | Self::PartitionRoots(..) => {
                 (5, RequestKind::Upkeep, Nothing, Members, 0)
             }
-            Self::Clock => (3, RequestKind::Reap, Nothing, Members, 0),
+            Self::Clock => (3, RequestKind::Reap, Nothing, All, 0),
             Self::FetchLivePage(_) => (3, RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST),
             Self::PartitionCounts(_) | Self::FetchKeyPages(_) => {
                 (Self::HEADERS_PROTOCOL, RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST)

@@ -191,7 +191,7 @@ pub enum Request {
     Retry(RetryRequest),
     /// Protocol 3, peers only: a step in a round of garbage collection.
     Gc(GcRequest),
-    /// Protocol 3, peers only: return the node's wall clock.
+    /// Protocol 3: return the host's wall clock to a peer, or the cluster's time to a client.
     Clock,
     /// Protocol 3, peers only: like [`Request::FetchPage`], but without deleted and expired records.
     FetchLivePage(LivePageRequest),

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
 use dynamomini::client::{Client, ClientBuilder, Hedging};
-use dynamomini::common::env::Env;
+use dynamomini::common::env::{Env, TimeBounds};
 use dynamomini::common::meter::Value;
 use dynamomini::limits;
 use dynamomini::membership::members::gossip::GossipParts;
@@ -554,6 +554,27 @@ impl Cluster {
         if let Some(running) = self.running.get(&number) {
             running.world.skew(milliseconds);
         }
+    }
+
+    /// Sets the offset of every running node's wall clock, and waits until the nodes have adopted the new time.
+    pub(crate) async fn skew_all(&mut self, milliseconds: i64) {
+        for number in self.running() {
+            self.skew(number, milliseconds);
+        }
+        let has_adopted = |number: &usize| {
+            self.time_at(*number) == Some(TimeBounds::exact(self.running[number].world.env().host_ms()))
+        };
+        let deadline = self.simulation.elapsed() + Duration::from_secs(10);
+        while self.running.keys().filter(|number| !has_adopted(number)).count() > 0 {
+            assert!(self.simulation.elapsed() < deadline, "the nodes have not adopted the new time");
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    }
+
+    /// Returns the cluster's time as a node sees it.
+    pub(crate) fn time_at(&self, number: usize) -> Option<TimeBounds> {
+        let RunningNode { node, world, .. } = &self.running[&number];
+        world.env().with_clock(node.local().clock()).time_bounds()
     }
 
     fn gossip(&self, name_number: usize, number: usize) -> GossipParts {

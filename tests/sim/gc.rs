@@ -168,14 +168,16 @@ fn expired_values_are_freed_within_seconds_without_repair_traffic() {
         sleep(Duration::from_secs(5)).await;
         assert!(stored_bytes(&cluster).await.iter().all(|bytes| *bytes < 20_000));
 
-        // The clock of n3 falls an hour behind, so the next values will not expire on n3 for another hour. The other
-        // nodes last measured the clock of n3 before the jump, so they still free their copies of these values on time.
+        // The clock of n3 falls an hour behind. It knows only the clock of n1, so the next values will not expire on n3
+        // for another hour. The other nodes outvote its clock, and free their copies of these values on time.
+        cluster.crash(3);
+        cluster.partition(&[2], &[3], true);
+        cluster.restart_node(3).await;
+        sleep(MINUTE).await;
         cluster.skew(3, -3_600_000);
         set_expiring(&mut redis, (0..20).map(|number| format!("late{number}")), &"v".repeat(10_000)).await;
         sleep(Duration::from_secs(5)).await;
-        for number in 1..=3 {
-            client.repair(&node(number), RepairRequest { partition: None, since_ms: None }).await.unwrap();
-        }
+        client.repair(&node(1), RepairRequest { partition: None, since_ms: None }).await.unwrap();
         sleep(2 * MINUTE).await;
 
         let bytes = stored_bytes(&cluster).await;
@@ -183,7 +185,8 @@ fn expired_values_are_freed_within_seconds_without_repair_traffic() {
         for number in 1..=3 {
             let peers = cluster.status(&client, number).await.sync.peers;
             assert!(peers.iter().all(|peer| peer.records_in + peer.records_out == 0), "{peers:?}");
-            assert!(peers.iter().all(|peer| peer.verified == peer.trees), "{peers:?}");
+            // Only n1 reaches both of its peers.
+            assert!(number != 1 || peers.iter().all(|peer| peer.verified == peer.trees), "{peers:?}");
         }
     });
 }

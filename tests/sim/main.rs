@@ -33,6 +33,7 @@ mod atomic_restore;
 mod atomic_traffic;
 mod availability;
 mod client;
+mod clocks;
 mod cold_start;
 mod congestion;
 mod consistency;

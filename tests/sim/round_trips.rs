@@ -325,7 +325,7 @@ fn direct_reads_leave_expiry_to_a_coordinator() {
         assert!(!client.get("k0").await.unwrap().exists());
         assert!(cluster.metric(3, "dynamomini_direct_gets_total").await > direct_before);
 
-        (1..=3).for_each(|node| cluster.skew(node, -60_000));
+        cluster.skew_all(-60_000).await;
         assert!(!client.get("k0").await.unwrap().exists(), "the value returned when the clocks were set back");
     });
 }

@@ -204,9 +204,7 @@ fn streams_continue_at_an_owner_with_a_slow_clock() {
             let consumer = block(&cluster, survivor, "XREADGROUP GROUP g bob BLOCK 0 STREAMS s >").await;
 
             cluster.crash(victim);
-            for node in cluster.running() {
-                cluster.skew(node, -3_600_000);
-            }
+            cluster.skew_all(-3_600_000).await;
             let second = add(&mut cluster.listeners.connection(survivor % 3 + 1), "s").await;
             assert!(second > first, "{second} follows {first}");
             assert!(add(client, "emptied").await > emptied);

@@ -129,6 +129,7 @@ async fn run_import(
             dump.allow_large_collections();
         }
     }
+    let env = &crate::clock::with_cluster_time(env, client).await?;
     let chunk_timeout = ChunkTimeout::default();
     loop {
         let mut chunk = batch::next_chunk(env, entries.source()).with_context(|| match report.written {

@@ -114,7 +114,7 @@ mod tests {
 
     fn executor(default_expiry: Option<u64>) -> Executor<OneKey> {
         let storage = OneKey::new(Some("k".into()), None, ADMIN).unwrap();
-        Executor::new(storage, UpdateContext { now_ms: NOW_MS, seed: 0, default_expiry })
+        Executor::new(storage, UpdateContext { now_ms: NOW_MS, ttl_start_ms: NOW_MS, seed: 0, default_expiry })
     }
 
     /// Runs commands that are separated by semicolons, and returns their encoded replies on one line.

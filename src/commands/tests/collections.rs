@@ -282,7 +282,10 @@ fn compare_with_one_value(add: (&str, &str), read: &str, templates: &[&str]) {
     let mut rng = StdRng::seed_from_u64(1);
     let map = Arc::default();
     let storage = OneKey::new(Some("k".into()), None, Caller { resp3: false, may_put: true, may_delete: true });
-    let mut model = Executor::new(storage.unwrap(), UpdateContext { now_ms: NOW_MS, seed: 0, default_expiry: None });
+    let mut model = Executor::new(
+        storage.unwrap(),
+        UpdateContext { now_ms: NOW_MS, ttl_start_ms: NOW_MS, seed: 0, default_expiry: None },
+    );
     let mut compare = |line: &str| {
         let args: Vec<Bytes> = line.split(' ').map(|argument| argument.to_owned().into()).collect();
         let expected = Reply::from(model.run(table::find(&args[0]).unwrap(), &args)).encode(false);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use dynamomini_common::env::TimeBounds;
 use dynamomini_model::rdb::testing::{OLD_STREAM, REDIS_8, VALKEY_9, bodies_of, payload};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -35,7 +36,7 @@ const BODIES: [(&[u8], &str, &str); 13] = [
 ];
 
 fn executor(map: &Arc<Map>) -> Executor<AllKeys> {
-    let context = UpdateContext { now_ms: NOW_MS, seed: 0, default_expiry: None };
+    let context = UpdateContext { now_ms: NOW_MS, ttl_start_ms: NOW_MS, seed: 0, default_expiry: None };
     Executor::new(AllKeys::new(map.clone(), Access::default()), context)
 }
 
@@ -147,7 +148,7 @@ fn reserves_memory_before_expanding() {
     let list = payload(&[&b"\x12\x01\x02"[..], &compressed(b"\0\0\0\0\0\0\x01\x01", 100, 0xff)].concat(), 10);
     let parse = |available: usize| {
         let mut held = 0;
-        let put = dump::restore(&arguments(list.clone()), NOW_MS, &mut |bytes: usize| {
+        let put = dump::restore(&arguments(list.clone()), TimeBounds::exact(NOW_MS), &mut |bytes: usize| {
             held = bytes;
             if bytes <= available { Ok(()) } else { Err(CommandError::SYNTAX) }
         });
@@ -201,7 +202,9 @@ fn mutated_payloads_are_rejected_or_stored_intact() {
         }
 
         let payload = payload(&body, format);
-        let Ok(put) = dump::restore(&arguments(payload.clone()), NOW_MS, &mut |_| Ok(())) else { continue };
+        let Ok(put) = dump::restore(&arguments(payload.clone()), TimeBounds::exact(NOW_MS), &mut |_| Ok(())) else {
+            continue;
+        };
         let map = Arc::default();
         assert!(matches!(restore(&map, payload), Ok(Reply::Simple("OK"))), "seed {seed}");
         if let Some(stored) = executor(&map).read(&"k".into()).unwrap().value {

@@ -2,6 +2,7 @@
 //! DynamoMini's stored encoding plus a checksum. `RENAME` sends such payloads, and `DUMP` returned them up to release 0.4.0.
 
 use bytes::Bytes;
+use dynamomini_common::env::TimeBounds;
 use dynamomini_model::collection::stream::Stream;
 use dynamomini_model::collection::{CollectionError, EncodedValue, Value};
 use dynamomini_model::rdb::{DumpValue, Payload, RdbError, hash_expiry, payload_of};
@@ -48,7 +49,7 @@ pub fn native_payload(value: &EncodedValue) -> Bytes {
     [&value.stored()[..], &checksum(value.stored())].concat().into()
 }
 
-pub(crate) fn restore(args: &[Bytes], now_ms: u64, reserve: Reserve<'_>) -> Result<Put, CommandError> {
+pub(crate) fn restore(args: &[Bytes], time: TimeBounds, reserve: Reserve<'_>) -> Result<Put, CommandError> {
     let mut replaces = false;
     let mut unit = ExpiryUnit::Millis;
     let mut rest = &args[4..];
@@ -73,7 +74,7 @@ pub(crate) fn restore(args: &[Bytes], now_ms: u64, reserve: Reserve<'_>) -> Resu
 
     let mut expiry = match integer(&args[2])? {
         0 => Expiry::Never,
-        1.. => unit.expiry(now_ms, &args[2], "restore")?,
+        1.. => unit.expiry(time.latest_ms, &args[2], "restore")?,
         _ => return Err(CommandError::from_static("ERR Invalid TTL value, must be >= 0")),
     };
 
@@ -81,7 +82,7 @@ pub(crate) fn restore(args: &[Bytes], now_ms: u64, reserve: Reserve<'_>) -> Resu
     let value = if checksum(&stored) == args[3][stored.len()..] {
         native_value(&stored, reserve)?
     } else {
-        redis_value(&args[3], now_ms, &mut expiry, reserve)?
+        redis_value(&args[3], time.earliest_ms, &mut expiry, reserve)?
     };
 
     let if_exists = (!replaces).then_some(Err(CommandError::from_static("BUSYKEY Target key name already exists.")));

@@ -114,7 +114,9 @@ fn set_expiry<'a>(args: &'a [Bytes], unit: ExpiryUnit, name: &'static str) -> Pa
 
     update(move |context, current| {
         let invalid = || CommandError::err(format!("invalid expire time in '{name}' command"));
-        let expires_ms = unit.to_unix_ms(context.now_ms, amount).ok_or_else(invalid)?;
+        // A TTL that is not positive deletes the key, however uncertain the time is.
+        let start_ms = if amount > 0 { context.ttl_start_ms } else { context.now_ms };
+        let expires_ms = unit.to_unix_ms(start_ms, amount).ok_or_else(invalid)?;
         let current_expiry = current.expires_at;
         if current.value.is_none() || !conditions.allows(current_expiry, expires_ms) {
             return Ok((Write::Nothing, Reply::boolean(false)));

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
+use dynamomini_common::env::TimeBounds;
 use dynamomini_common::limits;
 use dynamomini_model::collection::{EncodedValue, Value};
 use dynamomini_wire::command::Expiry;
@@ -70,6 +71,11 @@ pub enum OnlyIf {
 }
 
 impl SetOptions {
+    /// Checks whether the options set an expiry.
+    pub fn has_ttl(&self) -> bool {
+        self.ttl.is_some()
+    }
+
     pub fn parse(mut args: &[Bytes]) -> Result<Self, CommandError> {
         let mut options = Self::default();
         while let [arg, rest @ ..] = args {
@@ -118,7 +124,7 @@ fn replace(value: &Bytes, options: SetOptions) -> Parsed<'_> {
             Some(OnlyIf::Absent) => current.value.is_none(),
             Some(OnlyIf::Present) => current.value.is_some(),
         };
-        let expiry = if options.keeps_ttl { current.expiry() } else { options.expiry(context.now_ms)? };
+        let expiry = if options.keeps_ttl { current.expiry() } else { options.expiry(context.ttl_start_ms)? };
 
         let reply = match (options.returns_old, applies) {
             (true, _) => Reply::bulk_or_null(string(current.value)?),
@@ -131,7 +137,7 @@ fn replace(value: &Bytes, options: SetOptions) -> Parsed<'_> {
     })
 }
 
-pub(crate) fn setnx(args: &[Bytes], _: u64, _: Reserve<'_>) -> Result<Put, CommandError> {
+pub(crate) fn setnx(args: &[Bytes], _: TimeBounds, _: Reserve<'_>) -> Result<Put, CommandError> {
     Ok(Put {
         value: Value::String(args[2].clone()),
         expiry: Expiry::NamespaceDefault,
@@ -140,13 +146,13 @@ pub(crate) fn setnx(args: &[Bytes], _: u64, _: Reserve<'_>) -> Result<Put, Comma
     })
 }
 
-pub(crate) fn setex(args: &[Bytes], now_ms: u64, _: Reserve<'_>) -> Result<Put, CommandError> {
-    let expiry = ExpiryUnit::Seconds.expiry(now_ms, &args[2], "setex")?;
+pub(crate) fn setex(args: &[Bytes], time: TimeBounds, _: Reserve<'_>) -> Result<Put, CommandError> {
+    let expiry = ExpiryUnit::Seconds.expiry(time.latest_ms, &args[2], "setex")?;
     Ok(Put { value: Value::String(args[3].clone()), expiry, reply: Reply::OK, if_exists: None })
 }
 
-pub(crate) fn psetex(args: &[Bytes], now_ms: u64, _: Reserve<'_>) -> Result<Put, CommandError> {
-    let expiry = ExpiryUnit::Millis.expiry(now_ms, &args[2], "psetex")?;
+pub(crate) fn psetex(args: &[Bytes], time: TimeBounds, _: Reserve<'_>) -> Result<Put, CommandError> {
+    let expiry = ExpiryUnit::Millis.expiry(time.latest_ms, &args[2], "psetex")?;
     Ok(Put { value: Value::String(args[3].clone()), expiry, reply: Reply::OK, if_exists: None })
 }
 
@@ -200,7 +206,7 @@ pub fn getex(args: &[Bytes]) -> Parsed<'_> {
         if unit.is_none() && current.expires_at.is_none() {
             return Ok((Write::Nothing, Reply::Bulk(bytes)));
         }
-        let expiry = unit.map_or(Ok(Expiry::Never), |unit| unit.expiry(context.now_ms, &args[3], "getex"))?;
+        let expiry = unit.map_or(Ok(Expiry::Never), |unit| unit.expiry(context.ttl_start_ms, &args[3], "getex"))?;
         Ok((Write::Expiry(expiry), Reply::Bulk(bytes)))
     })
 }

@@ -8,6 +8,7 @@
 //! any that remain.
 
 mod backoff;
+mod clock;
 mod failures;
 #[cfg(any(test, feature = "testing"))]
 pub mod frozen;
@@ -28,6 +29,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 pub use backoff::Backoff;
+pub use clock::{CLOCK_TOLERANCE_MS, ClockVote, ClusterClock, TimeBounds};
 pub use failures::PersistentFailure;
 use futures_util::FutureExt;
 pub use idle::PollScheduler;
@@ -127,6 +129,7 @@ impl World for RealWorld {
 #[derive(Clone)]
 pub struct Env {
     world: Arc<dyn World>,
+    clock: Arc<ClusterClock>,
     /// The time origin from which `tick` counts its intervals. It is initialized on first use.
     origin: Arc<OnceLock<Instant>>,
     idle: Arc<PollState>,
@@ -154,6 +157,7 @@ impl Env {
     pub fn new(world: Arc<dyn World>) -> Self {
         Self {
             world,
+            clock: Arc::default(),
             origin: Arc::default(),
             idle: Arc::default(),
             jobs: Arc::default(),
@@ -169,6 +173,7 @@ impl Env {
     pub fn child(&self) -> Self {
         Self {
             world: self.world.clone(),
+            clock: self.clock.clone(),
             origin: self.origin.clone(),
             idle: self.idle.clone(),
             jobs: self.jobs.clone(),
@@ -177,6 +182,12 @@ impl Env {
             stop: self.stop.child(),
             kill: self.kill.child(),
         }
+    }
+
+    /// Returns a handle to the same scope that takes the time from `clock`.
+    #[must_use]
+    pub fn with_clock(&self, clock: Arc<ClusterClock>) -> Self {
+        Self { clock, ..self.clone() }
     }
 
     /// Spawns a task in this scope. The task should finish soon after [`Env::stopped`] completes, and is aborted if the
@@ -303,14 +314,37 @@ impl Env {
         *self.origin.get_or_init(Instant::now)
     }
 
-    /// Returns the wall-clock time in milliseconds since the Unix epoch. The clock may jump.
-    pub fn wall_ms(&self) -> u64 {
+    /// Returns the clock that corrects the host's wall clock.
+    #[inline]
+    pub fn clock(&self) -> &Arc<ClusterClock> {
+        &self.clock
+    }
+
+    /// Returns the time on the host's own wall clock, in milliseconds since the Unix epoch. It may be wrong by any amount.
+    pub fn host_ms(&self) -> u64 {
         self.world.wall_ms()
+    }
+
+    /// Returns the most likely time, in milliseconds since the Unix epoch. It may jump, and must not decide when a key
+    /// expires: see [`Self::expiry_ms`] and [`Self::time_bounds`].
+    pub fn wall_ms(&self) -> u64 {
+        self.clock.estimate(self.host_ms())
     }
 
     /// Like [`Self::wall_ms`], in microseconds.
     pub fn wall_us(&self) -> u64 {
-        self.world.wall_us()
+        let host_us = self.world.wall_us();
+        self.clock.estimate(host_us / 1_000).saturating_mul(1_000).saturating_add(host_us % 1_000)
+    }
+
+    /// Returns the range in which the time lies, or `None` if no other member's clock has been read yet.
+    pub fn time_bounds(&self) -> Option<TimeBounds> {
+        self.clock.bounds(self.host_ms())
+    }
+
+    /// Returns the time up to which keys have certainly expired, which is zero while the time is unknown.
+    pub fn expiry_ms(&self) -> u64 {
+        self.time_bounds().map_or(0, |bounds| bounds.earliest_ms)
     }
 
     /// Returns a new random number generator. The label distinguishes random streams in a simulation.

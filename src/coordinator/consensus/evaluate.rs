@@ -27,7 +27,10 @@ pub(super) struct Environment<'a> {
     pub(super) quota: Option<&'a QuotaCheck>,
     /// Whether the key has the reserved prefix, so that commands may only read or delete it.
     pub(super) is_reserved: bool,
+    /// The time by which expiry is judged.
     pub(super) now_ms: u64,
+    /// The time from which a new TTL counts, or `None` if the time is unknown.
+    pub(super) ttl_start_ms: Option<u64>,
     /// A new ID for the proposal. It is also the random seed for commands that make random choices.
     pub(super) id: RequestId,
     /// Checks whether there is time to evaluate (more of) the operation at this index. The first command always runs.
@@ -305,12 +308,20 @@ impl Evaluator<'_> {
         }
         let Environment { policy, interpreter, now_ms, id, .. } = self.environment;
         let interpreter = interpreter.ok_or_else(no_interpreter)?;
+        let ttl_start_ms = self.environment.ttl_start_ms.ok_or_else(ServeError::unknown_time)?;
 
         let seed = id.client ^ id.sequence.rotate_left(32) ^ self.commands;
         self.commands += 1;
-        let default_expiry = policy.ttl.map(|ttl| now_ms.saturating_add(millis(ttl)));
+        let default_expiry = policy.ttl.map(|ttl| ttl_start_ms.saturating_add(millis(ttl)));
         let current = self.current();
-        let inputs = Inputs { command: &command.encoded.0, current: current.as_ref(), now_ms, seed, default_expiry };
+        let inputs = Inputs {
+            command: &command.encoded.0,
+            current: current.as_ref(),
+            now_ms,
+            ttl_start_ms,
+            seed,
+            default_expiry,
+        };
         // The interpreter has no side effects, so a bug in one command need not fail the other requests of the shard.
         let effect = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| interpreter.interpret(inputs)));
         let Effect { change, reply, is_overwrite } =
@@ -443,6 +454,7 @@ mod tests {
             quota: None,
             is_reserved: false,
             now_ms: 1,
+            ttl_start_ms: Some(1),
             id: ID,
             has_time,
         };

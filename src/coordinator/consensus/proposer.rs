@@ -946,12 +946,14 @@ fn environment<'a>(
     has_time: &'a dyn Fn(usize) -> bool,
 ) -> Environment<'a> {
     let interpreter = shared.interpreter.get().map(|interpreter| &**interpreter);
+    let time = shared.env.time_bounds();
     Environment {
         policy,
         interpreter,
         quota,
         is_reserved,
-        now_ms: shared.env.wall_ms(),
+        now_ms: time.map_or(0, |time| time.earliest_ms),
+        ttl_start_ms: time.map(|time| time.latest_ms),
         id: shared.next_id(),
         has_time,
     }

@@ -79,7 +79,7 @@ pub async fn query_report<F: Future<Output = Result<ExamineReply, String>>>(
     node: NodeName,
     send: impl Fn(ExamineRequest) -> F,
 ) -> QueryResult {
-    let (began, sent_ms) = (Instant::now(), env.wall_ms());
+    let (began, sent_ms) = (Instant::now(), env.host_ms());
     let mut report = send(ExamineRequest::Node).await.and_then(|reply| match reply {
         ExamineReply::Node(report) => Ok(*report),
         _ => Err("sent an unexpected response".to_owned()),

@@ -269,7 +269,7 @@ impl Member<'_> {
         // horizon must lie before the start of this round, even if the round has stalled. The second bound exists
         // because the purge records a *frontier*, a timestamp up to which the owners have exchanged all versions. That
         // is known only for versions that are older than this round's sync step.
-        let by_age = self.repairer.env.wall_ms().saturating_sub(millis(self.reap_after));
+        let by_age = self.repairer.env.expiry_ms().saturating_sub(millis(self.reap_after));
         let by_clock = by_age.min(self.session.wall_ms.saturating_sub(millis(grace_period(self.reap_after))));
         let by_clock = oldest_snapshot_ms(self.repairer).await?.map_or(by_clock, |started| by_clock.min(started));
         let horizons = trees.iter().map(|tree| self.horizon(*tree).min(by_clock)).collect();
@@ -361,7 +361,7 @@ async fn oldest_snapshot_ms(repairer: &Repairer) -> Result<Option<u64>, ServeErr
     let atomic = view.namespaces().filter(|(namespace, _)| view.is_atomic(namespace));
     for keyspace in atomic.filter_map(|(namespace, _)| view.keyspace(namespace)).collect::<Vec<_>>() {
         let snapshots = repairer.register_header(keyspace).await?.snapshots.into_iter();
-        started.extend(snapshots.filter(|one| repairer.env.wall_ms() < one.until_ms).map(|one| one.started_ms));
+        started.extend(snapshots.filter(|one| repairer.env.expiry_ms() < one.until_ms).map(|one| one.started_ms));
     }
     // The clock of a later sequencer may be behind.
     Ok(started

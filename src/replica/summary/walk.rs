@@ -312,6 +312,18 @@ impl Replica {
         &self,
         partition: PartitionId,
         keyspace: Option<&Keyspace>,
+        pacer: Option<&mut Pacer>,
+        visit: &mut (dyn FnMut(&[u8], &RecordInfo) + Send),
+    ) -> Result<WalkOutcome, StoreError> {
+        self.summarize_since(partition, keyspace, u64::MAX, pacer, visit).await
+    }
+
+    /// Like [`Self::summarize`]. Also visits the records that were live at `live_at_ms`, whatever this node's time is.
+    async fn summarize_since(
+        &self,
+        partition: PartitionId,
+        keyspace: Option<&Keyspace>,
+        live_at_ms: u64,
         mut pacer: Option<&mut Pacer>,
         visit: &mut (dyn FnMut(&[u8], &RecordInfo) + Send),
     ) -> Result<WalkOutcome, StoreError> {
@@ -327,7 +339,7 @@ impl Replica {
         let skips_dead = rules.is_some_and(|rules| !rules.is_watched);
         let skips_internal = rules.is_some_and(|rules| rules.counting.has_internal_keys && !rules.has_quota);
         let filter = if skips_dead {
-            ScanFilter::LiveHeaders(wall_ms.saturating_sub(CLOCK_SKEW_MS))
+            ScanFilter::LiveHeaders(wall_ms.saturating_sub(CLOCK_SKEW_MS).min(live_at_ms))
         } else {
             ScanFilter::Headers
         };
@@ -451,7 +463,7 @@ impl Replica {
                 totals.add(counted);
             }
         };
-        let outcome = self.summarize(partition, Some(keyspace), None, &mut count).await?;
+        let outcome = self.summarize_since(partition, Some(keyspace), wall_ms, None, &mut count).await?;
         coverage::reached(Branch::PartitionCounted);
         Ok((Some(totals), outcome))
     }

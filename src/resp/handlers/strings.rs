@@ -19,7 +19,10 @@ pub(crate) async fn set(scope: CommandScope, args: Args) -> CommandResult {
     let key = &args[1];
     let value = Value::String(args[2].clone());
     let options = SetOptions::parse(&args[3..])?;
-    let expiry = options.expiry(scope.now_ms())?;
+    let expiry = match options.has_ttl() {
+        true => options.expiry(scope.time_bounds().await?.latest_ms)?,
+        false => Expiry::NamespaceDefault,
+    };
 
     match options {
         SetOptions { only_if: None, returns_old: false, keeps_ttl: false, .. } => {

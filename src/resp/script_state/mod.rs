@@ -70,7 +70,7 @@ pub fn register_interpreter(node: &LocalClient, settings: ScriptSettings, env: &
         timeout_override_ms: AtomicU64::new(0),
         cache: Cache::new(node.headroom().clone()),
         running: Running::default(),
-        clock: Clock::new(env),
+        clock: Clock::new(&env.with_clock(node.clock())),
         log_limiter: LogLimiter::new(limits::SCRIPT_LOGGED_PER_SECOND, Duration::from_secs(1)),
         limitations: node.redis_limitations().clone(),
         headroom: node.headroom().clone(),

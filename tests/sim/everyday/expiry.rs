@@ -13,21 +13,23 @@ use crate::network::Conditions;
 use crate::resp_client::Reply;
 use crate::world::simulate;
 
-/// The amount by which the clock of node 1 is ahead.
+/// The amount by which the clocks are ahead while a key is seen as expired.
 const SKEW_MS: i64 = 60_000;
 
 async fn call(cluster: &Cluster, node: usize, command: &str) -> Reply {
     cluster.listeners.connection(node).call(command).await
 }
 
-/// Writes a key that has expired by the clock of node 1, but not by the other clocks.
-async fn set_expired_on_first_node(cluster: &Cluster, key: &str) {
+/// Writes a key, and moves all clocks beyond its expiry.
+async fn set_expired(cluster: &mut Cluster, key: &str) {
     assert_eq!(call(cluster, 2, &format!("SET {key} old EX 30")).await, Reply::ok());
     sleep(millis(100)).await;
+    cluster.skew_all(SKEW_MS).await;
 }
 
-/// Checks that the nodes with the slower clocks can neither renew nor read the key.
-async fn assert_gone(cluster: &Cluster, key: &str, observer: &str) {
+/// Sets the clocks back, and checks that the other nodes can neither renew nor read the key.
+async fn assert_gone(cluster: &mut Cluster, key: &str, observer: &str) {
+    cluster.skew_all(0).await;
     assert_eq!(call(cluster, 2, &format!("EXPIRE {key} 600")).await, Reply::Integer(0), "after {observer}");
     assert_eq!(call(cluster, 3, &format!("GET {key}")).await, Reply::Nil, "after {observer}");
 }
@@ -37,7 +39,6 @@ fn redis_commands_decide_expiry() {
     for last_write_wins in [false, true] {
         simulate(1, 0.0, move |simulation| async move {
             let mut cluster = start(simulation, Setup { last_write_wins, ..three_nodes() }).await;
-            cluster.skew(1, SKEW_MS);
             let observers = [
                 ("GET $k", Reply::Nil),
                 ("MGET $k other", Reply::Array(vec![Reply::Nil, Reply::Nil])),
@@ -50,9 +51,9 @@ fn redis_commands_decide_expiry() {
             ];
             for (index, (observer, absent)) in observers.into_iter().enumerate() {
                 let key = format!("k{index}");
-                set_expired_on_first_node(&cluster, &key).await;
+                set_expired(&mut cluster, &key).await;
                 assert_eq!(call(&cluster, 1, &observer.replace("$k", &key)).await, absent, "{observer}");
-                assert_gone(&cluster, &key, observer).await;
+                assert_gone(&mut cluster, &key, observer).await;
             }
         });
     }
@@ -62,21 +63,22 @@ fn redis_commands_decide_expiry() {
 fn native_reads_decide_expiry() {
     simulate(1, 0.0, |simulation| async move {
         let mut cluster = start(simulation, three_nodes()).await;
-        cluster.skew(1, SKEW_MS);
         let client = cluster.pinned(1, 1).await;
         for strict in [false, true] {
             let (gone, reused) = (format!("gone-{strict}"), format!("reused-{strict}"));
             let read = async |key: &str| {
-                set_expired_on_first_node(&cluster, key).await;
                 let found = client.get_with(key.to_owned(), GetOptions { strict, ..GetOptions::default() }).await;
                 found.unwrap()
             };
+            set_expired(&mut cluster, &gone).await;
             assert!(!read(&gone).await.exists());
-            assert_gone(&cluster, &gone, "a native read").await;
+            assert_gone(&mut cluster, &gone, "a native read").await;
 
             // The context of the read covers the tombstone that the read has written.
+            set_expired(&mut cluster, &reused).await;
             let context = read(&reused).await.context;
             client.put(reused, "new", PutOptions::if_current(&context)).await.unwrap();
+            cluster.skew_all(0).await;
         }
     });
 }
@@ -91,9 +93,9 @@ fn delete_decides_expiry_of_newest_sibling() {
         client.put("key", "newer", PutOptions { ttl: Some(millis(30_000)), ..PutOptions::default() }).await.unwrap();
         sleep(millis(100)).await;
 
-        cluster.skew(1, SKEW_MS);
+        cluster.skew_all(SKEW_MS).await;
         assert_eq!(call(&cluster, 1, "DEL key").await, Reply::Integer(0));
-        assert_gone(&cluster, "key", "DEL").await;
+        assert_gone(&mut cluster, "key", "DEL").await;
     });
 }
 

@@ -67,7 +67,8 @@ impl<'a> Inspection<'a> {
         self.members.iter().copied().filter(is_intact).collect()
     }
 
-    /// Checks that a node is ready if all of its partitions have a quorum, and is not ready if it is alone.
+    /// Checks that a node is ready if all of its partitions have a quorum, and is not ready if it is alone or its clock
+    /// is outvoted.
     pub(super) fn check_readiness(&self) -> Vec<Violation> {
         if self.is_layout_changing {
             return Vec::new();
@@ -76,6 +77,17 @@ impl<'a> Inspection<'a> {
         let check = |member: usize| {
             let observer = self.cluster.node(member).observer();
             let mut reasons = observer.not_ready_reasons();
+            let is_jump = |one: &&&Impairment| one.fault == Fault::ClockJump;
+            let jumped: Vec<usize> = self.recent.iter().filter(is_jump).map(|one| one.node).collect();
+            let is_only_fault = self.recent.len() == 1 && jumped == [member] && self.members.len() >= 3;
+            if is_only_fault && self.injector.clock_error(self.cluster, member) >= NOTICEABLE_SKEW {
+                return reasons
+                    .is_empty()
+                    .then(|| Symptom::UselessNodeIsReady.with(format!("n{member} has a wrong clock")));
+            }
+            let may_be_outvoted =
+                jumped.contains(&member) || jumped.len() > 1 && self.plan.has(Feature::SeveralWrongClocks);
+            let is_excused = |reason: &String| may_be_outvoted && reason.starts_with("the clock of this node");
             let has_quorums = |name: &Namespace, level| {
                 let ring = view.ring_of(name).unwrap();
                 let lists = view.partitions().iter().map(|partition| numbers(view, ring.preference_list(partition)));
@@ -95,7 +107,7 @@ impl<'a> Inspection<'a> {
                     reasons = observer.namespace_not_ready_reasons(&Namespace::default()).unwrap();
                 }
                 let is_useful = has_quorums(&Namespace::default(), Consistency::Quorum);
-                (is_useful && !reasons.is_empty()).then_some(Symptom::UsefulNodeIsUnready)
+                (is_useful && !reasons.iter().all(is_excused)).then_some(Symptom::UsefulNodeIsUnready)
             };
             symptom.map(|symptom| symptom.with(format!("n{member} reports {reasons:?}")))
         };

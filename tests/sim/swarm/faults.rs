@@ -248,6 +248,10 @@ impl Injector {
         if !self.plan.faults.contains(&fault) || self.active.iter().any(conflicts) {
             return false;
         }
+        let has_wrong_clock = self.active.iter().any(|active| active.fault == Fault::ClockJump);
+        if fault == Fault::ClockJump && has_wrong_clock && !self.plan.has(Feature::SeveralWrongClocks) {
+            return false;
+        }
         match &self.loss {
             Some(loss) if loss.fault.leaves_stale_disk() => fault == Fault::ClockJump,
             _ if !self.loses_data(fault) => true,

@@ -52,6 +52,12 @@ pub(super) enum Feature {
     Scripts,
     Carts,
     Locks,
+    /// A client checks that keys last as long as their TTL.
+    Lifetimes,
+    /// Those keys are in an atomic namespace.
+    AtomicLifetimes,
+    /// The clocks of several nodes may be wrong at the same time.
+    SeveralWrongClocks,
     Logins,
     PubSub,
     /// Subscribers are disconnected when they may have missed a message.
@@ -124,7 +130,7 @@ pub(super) enum Feature {
 }
 
 /// Every feature, with the percentage of seeds that select it. Features that need much simulated time are rarer.
-const FEATURES: [(Feature, u32); 57] = [
+const FEATURES: [(Feature, u32); 60] = [
     (Feature::MoreNodes, 40),
     (Feature::Sites, 25),
     (Feature::LossyNetwork, 40),
@@ -145,6 +151,9 @@ const FEATURES: [(Feature, u32); 57] = [
     (Feature::Scripts, 50),
     (Feature::Carts, 30),
     (Feature::Locks, 25),
+    (Feature::Lifetimes, 30),
+    (Feature::AtomicLifetimes, 40),
+    (Feature::SeveralWrongClocks, 30),
     (Feature::Logins, 25),
     (Feature::PubSub, 20),
     (Feature::StrictSubscribers, 50),
@@ -203,6 +212,7 @@ const HUNG_DISK_PERCENT: u32 = 15;
 /// The namespaces of the applications that do not use the default namespace.
 pub(super) const CARTS: &str = "carts";
 pub(super) const LOGINS: &str = "logins";
+pub(super) const LIFETIMES: &str = "lifetimes";
 pub(super) const ARCHIVE: &str = "archive";
 /// An empty namespace into which the backup of the archive is restored.
 pub(super) const COPY: &str = "copy";
@@ -268,6 +278,9 @@ impl Plan {
         let count = rng.random_range(1..=6);
         plan.faults.extend(Fault::ALL.sample(&mut rng, count));
         plan.faults.extend([Fault::Pause, Fault::Kill, Fault::ClockJump].into_iter().filter(|_| rng.random_bool(0.2)));
+        if plan.has(Feature::Lifetimes) {
+            plan.faults.insert(Fault::ClockJump);
+        }
         if selects(&Fault::HungDisk, HUNG_DISK_PERCENT) {
             plan.faults.insert(Fault::HungDisk);
         }
@@ -394,6 +407,7 @@ impl Plan {
             (self.has(Feature::Streams) && self.converted_namespace() != Some(STREAMS)).then(|| namespace(STREAMS)),
             (self.has(Feature::LargeValues) && self.has(Feature::AtomicValues)).then(|| namespace(VALUES)),
             (self.has(Feature::Collections) && self.has(Feature::AtomicCollections)).then(|| namespace(COLLECTIONS)),
+            (self.has(Feature::Lifetimes) && self.has(Feature::AtomicLifetimes)).then(|| namespace(LIFETIMES)),
             self.has(Feature::Queue).then(|| namespace(QUEUE)),
             self.has(Feature::Announcements).then(|| namespace(ANNOUNCED)),
             self.has(Feature::Restores).then(|| namespace(RESTORED)),
@@ -454,6 +468,7 @@ impl Plan {
             (Some(Feature::Backups), ARCHIVE, strict(Consistency::Quorum)),
             (Some(Feature::Backups), COPY, strict(Consistency::Quorum)),
             (Some(Feature::Ledger), LEDGER, strict(Consistency::Quorum)),
+            (Some(Feature::Lifetimes), LIFETIMES, strict(Consistency::Quorum)),
             (Some(Feature::Queue), QUEUE, strict(Consistency::Quorum)),
             (Some(Feature::Streams), STREAMS, strict(Consistency::Quorum)),
             (Some(Feature::Announcements), ANNOUNCED, strict(Consistency::Quorum)),

@@ -4,7 +4,7 @@
 //! 1. The initiator sends its keyring, certificate, process ID, gossip address and wall time, and lists the
 //!    certificates that it is missing.
 //! 2. The responder merges the keyring, and replies with its own details and the requested certificates.
-//! 3. The initiator merges the reply, estimates the clock offset, and passes the peer's gossip address to the state
+//! 3. The initiator merges the reply, records the peer's clock, and passes the peer's gossip address to the state
 //!    machine as a seed.
 //!
 //! A node performs a handshake with each newly connected peer. It repeats the handshake when the keyring changes, when
@@ -70,7 +70,7 @@ impl Gossip {
             cluster: self.cluster.clone(),
             process_id: self.process_id.0,
             gossip: address.map(|address| address.to_string()).unwrap_or_default(),
-            wall_ms: self.env.wall_ms(),
+            wall_ms: self.env.host_ms(),
             keyring: SecretBlob(Blob(keyring.into())),
             credentials: vec![self.signer.own_credential()],
             want: self.signer.missing(),
@@ -161,16 +161,9 @@ impl Gossip {
         Ok(reply)
     }
 
-    /// Applies and records a handshake response. `sent_digest` is the digest of the keyring that was sent. `timing`
-    /// holds the wall time of the request in milliseconds, and its round-trip time.
-    async fn complete_handshake(
-        &self,
-        node: NodeId,
-        name: &NodeName,
-        hello: &Hello,
-        sent_digest: u64,
-        timing: (u64, Duration),
-    ) {
+    /// Applies and records the response to a handshake that was sent at `sent`. `sent_digest` is the digest of the keyring
+    /// in that request.
+    async fn complete_handshake(&self, node: NodeId, name: &NodeName, hello: &Hello, sent_digest: u64, sent: Instant) {
         let digest = match self.apply_hello(node, name, hello) {
             Ok(digest) => digest,
             Err(error) => {
@@ -179,14 +172,10 @@ impl Gossip {
             }
         };
         self.traffic.handshakes.increment();
+        self.record_clock(node, hello.wall_ms, sent);
 
         let Ok(gossip) = hello.gossip.parse() else { return };
-        let (sent_ms, rtt) = timing;
-        let one_way_ms = u64::try_from(rtt.as_millis() / 2).unwrap_or(0);
-        let expected = i64::try_from(sent_ms.saturating_add(one_way_ms)).unwrap_or(i64::MAX);
-        let ahead_ms = i64::try_from(hello.wall_ms).unwrap_or(i64::MAX).saturating_sub(expected);
-        let handshake =
-            Handshake { gossip, ahead_ms, digest, sent_digest, at: Instant::now(), needs_certificates: false };
+        let handshake = Handshake { gossip, digest, sent_digest, at: Instant::now(), needs_certificates: false };
 
         let seeds = {
             let mut handshakes = self.handshakes.lock();
@@ -242,7 +231,7 @@ impl Gossip {
     pub(crate) async fn handshake_with(&self, node: NodeId, want_all: bool) -> bool {
         let sent_digest = self.keys.digest();
         let hello = self.hello_to(node, want_all);
-        let timing = (hello.wall_ms, Instant::now());
+        let sent = Instant::now();
         let request = Request::Gossip(GossipRequest::Hello(Box::new(hello)));
         let response = self.peers.request(node, request, CallOptions::internal(HANDSHAKE_TIMEOUT)).await;
 
@@ -256,7 +245,7 @@ impl Gossip {
         let Ok(hello) = hello else { return false };
 
         let name = self.views.name_of(node);
-        self.complete_handshake(node, &name, &hello, sent_digest, (timing.0, timing.1.elapsed())).await;
+        self.complete_handshake(node, &name, &hello, sent_digest, sent).await;
         true
     }
 }
@@ -396,14 +385,14 @@ async fn handshake_over(connection: &Connection, address: SocketAddr, gossip: &G
     let sent_digest = gossip.keys.digest();
     let hello = gossip.hello_to(node, true);
     let has_sent_address = !hello.gossip.is_empty();
-    let timing = (hello.wall_ms, Instant::now());
+    let sent = Instant::now();
     let request = Request::Gossip(GossipRequest::Hello(Box::new(hello)));
     let response = connection.request(HANDSHAKE_TIMEOUT, |frame| Traced::untraced(request).append_to(frame)).await;
     let response: Bytes = response.map_err(|error| error.to_string())?;
 
     match Reply::decode(&response) {
         Ok(Reply::Gossip(GossipReply::Hello(hello))) => {
-            gossip.complete_handshake(node, &name, &hello, sent_digest, (timing.0, timing.1.elapsed())).await;
+            gossip.complete_handshake(node, &name, &hello, sent_digest, sent).await;
             // The first node of a cluster finds its own address through that of its first peer on another host.
             if !has_sent_address && !is_local_only(address) && hello.gossip.parse().is_ok_and(is_local_only) {
                 return Err("the seed announces a loopback address, and this node has no address yet".to_owned());

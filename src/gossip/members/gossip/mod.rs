@@ -3,6 +3,7 @@
 //! - `driver` is the single task that owns the state machine and the socket. Other tasks send it commands
 //!   (`DriverCommand`).
 //! - `handshake` exchanges keys and certificates over QUIC connections.
+//! - `clocks` derives the cluster's time from the members' clocks.
 //! - `upkeep` keeps the local member's record up to date.
 //! - `report` describes the membership for status requests.
 //!
@@ -10,6 +11,7 @@
 
 mod address;
 mod bootstrap;
+mod clocks;
 mod command;
 mod counters;
 mod driver;
@@ -57,6 +59,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::limits;
 use crate::members::expiring_flag::ExpiringFlag;
+use crate::members::gossip::clocks::Clocks;
 use crate::members::gossip::counters::TrafficCounters;
 use crate::members::gossip::keys::KeyringStore;
 use crate::members::gossip::members::SavedMembers;
@@ -149,6 +152,7 @@ pub struct Gossip {
     pub(crate) address: Mutex<Option<SocketAddr>>,
     /// The result of the latest handshake with each connected member.
     pub(crate) handshakes: Mutex<BTreeMap<NodeId, Handshake>>,
+    clocks: Clocks,
     /// Notified when a handshake may be due.
     pub(crate) handshake_due: Notify,
     /// Notified when the revocation of a node has emptied the keyring.
@@ -180,8 +184,6 @@ pub struct Gossip {
 pub(crate) struct Handshake {
     /// The member's gossip address.
     pub(crate) gossip: SocketAddr,
-    /// Milliseconds by which the member's clock was ahead of the local clock.
-    pub(crate) ahead_ms: i64,
     /// The digest of the member's keyring.
     pub(crate) digest: u64,
     /// The digest of the local keyring when the handshake was sent.
@@ -244,6 +246,7 @@ impl Gossip {
             commands,
             address: Mutex::default(),
             handshakes: Mutex::default(),
+            clocks: Clocks::default(),
             handshake_due: Notify::new(),
             keys_discarded: Notify::new(),
             running: CancellationToken::new(),
@@ -257,6 +260,7 @@ impl Gossip {
             clock_behind: ExpiringFlag::unset(),
             env,
         };
+        gossip.poll_clocks();
         Ok((Arc::new(gossip), Prepared { parts, file, saved, inbox }))
     }
 

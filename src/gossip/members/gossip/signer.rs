@@ -170,7 +170,7 @@ impl CertificateSigner {
         encoded: &Blob,
         material: &TlsMaterial,
     ) -> Result<CachedCredential, String> {
-        let verified = credential.verify(&self.cluster, material, &self.provider, self.env.wall_ms());
+        let verified = credential.verify(&self.cluster, material, &self.provider, self.env.host_ms());
         let verified = verified.map_err(|error| error.to_string())?;
 
         let verdict = Verdict::default();

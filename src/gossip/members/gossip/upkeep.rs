@@ -136,7 +136,8 @@ pub(crate) async fn run(local_state: Arc<dyn LocalState>, gossip: Arc<Gossip>) {
             gossip.send_command(DriverCommand::UpdateRecord(Box::new(move |record| record.storage = health))).await;
         }
 
-        let clock_offsets = clock_offsets(&gossip);
+        gossip.poll_clocks();
+        let clock_offsets = gossip.clock_offsets();
         clock_offsets.iter().for_each(|ahead_ms| gossip.record_clock_offset(*ahead_ms));
         // The offset is unknown until there has been a handshake with a connected peer.
         let offset = (!clock_offsets.is_empty()).then(|| offset_from_median(clock_offsets));
@@ -182,11 +183,6 @@ impl Ownership {
             record.weight = weight;
         }
     }
-}
-
-/// Returns how many milliseconds each connected member's clock is ahead of the local clock.
-fn clock_offsets(gossip: &Gossip) -> Vec<i64> {
-    gossip.handshakes.lock().values().map(|handshake| handshake.ahead_ms).collect()
 }
 
 /// Returns how far the local clock is ahead of the median clock, given each peer's offset from the local clock. The

@@ -11,6 +11,7 @@ mod databases;
 mod deletes;
 mod large_values;
 mod ledger;
+mod lifetimes;
 mod locks;
 pub(super) mod logins;
 mod namespaces;
@@ -72,11 +73,12 @@ pub(super) struct RoundResult {
 
 /// Returns the selected applications that only check their own results.
 pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client, journal: &Journal) -> Vec<Box<dyn Application>> {
-    let applications: [(Feature, Box<dyn Application>); 18] = [
+    let applications: [(Feature, Box<dyn Application>); 19] = [
         (Feature::Bystanders, Box::new(bystanders::Bystanders::new(plan, cluster, journal))),
         (Feature::Collections, Box::new(collections::Collections::new(plan, cluster, client))),
         (Feature::Carts, Box::new(carts::Carts::new(plan, cluster, client))),
         (Feature::Locks, Box::new(locks::Locks::new(client))),
+        (Feature::Lifetimes, Box::new(lifetimes::Lifetimes::new(plan, cluster))),
         (Feature::PubSub, Box::new(pubsub::PubSub::new(plan, cluster))),
         (Feature::Announcements, Box::new(announcements::Announcements::new(plan, cluster))),
         (Feature::Backups, Box::new(backups::Backups::new(client))),
