@@ -12,7 +12,7 @@ use dynamomini_coordinator::read_level::{ReadLevel, ReadMode};
 use dynamomini_coordinator::records::to_fetched;
 use dynamomini_coordinator::scan::{PageEnd, Scan, Selection};
 use dynamomini_coordinator::scope::RequestScope;
-use dynamomini_coordinator::{get, keyspace, policy, quorum, ring};
+use dynamomini_coordinator::{get, keyspace, quorum, ring};
 use dynamomini_model::internal_key;
 use dynamomini_model::internal_key::InternalKey;
 use dynamomini_model::types::Namespace;
@@ -119,14 +119,13 @@ impl AtomicNamespaces {
     ) -> BoxFuture<'a, Result<BackupReply, ServeError>> {
         Box::pin(async move {
             let (coordinator, view) = (self.coordinator(), self.coordinator().view());
-            let (ring, policy, keyspace) =
-                (ring(&view, &namespace)?, policy(&view, &namespace)?, keyspace(&view, &namespace)?);
+            let ring = ring(&view, &namespace)?;
+            let keyspace = keyspace(&view, &namespace)?;
             let level = ReadLevel { needed: quorum(&view, &namespace, Verb::Read, None)?, mode: ReadMode::Plain };
             let read = async |key: &Blob| {
                 rpc::check_key(key)?;
                 let storage_key = coordinator.locator.locate(keyspace, key).storage_key;
-                let state =
-                    Box::pin(get::read(coordinator, ring, policy, &storage_key, level, scope.in_background())).await?;
+                let state = Box::pin(get::read(coordinator, ring, &storage_key, level, scope.in_background())).await?;
                 Ok::<_, ServeError>((key.clone(), state))
             };
 

@@ -8,12 +8,13 @@ use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::env::Backoff;
 use dynamomini_common::hash_map::HashMap;
-use dynamomini_coordinator::{Coordinator, is_hopeless};
+use dynamomini_coordinator::{Coordinator, check_owners_are_up, is_hopeless};
 use dynamomini_gossip::members::peers::{CallOptions, PeerError, unexpected};
 use dynamomini_model::internal_key::InternalKey;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::{Consistency, NodeId, TraceId};
+use dynamomini_placement::quorum::Quorum;
 use dynamomini_placement::view::ClusterView;
 use dynamomini_wire::atomic::{Bundle, BundleReply, Transaction};
 use dynamomini_wire::error::ServeError;
@@ -124,6 +125,14 @@ impl Delivery {
             if Instant::now() + delay + BACKOFF.0 >= retry_until
                 || is_hopeless(coordinator, register, (verb, Some(Consistency::Quorum)), true, &error)
             {
+                if !bundle.is_repeated && !error.may_have_applied() {
+                    check_owners_are_up(
+                        coordinator,
+                        verb,
+                        owners,
+                        Quorum::any(u8::try_from(owners.len() / 2 + 1).unwrap_or(u8::MAX)),
+                    )?;
+                }
                 if let Some(poll) = poll.filter(|_| !matches!(error, ServeError::Quorum(_))) {
                     error = elector.quorum_error(&poll, verb, bundle.is_repeated).unwrap_or(error);
                 }

@@ -185,8 +185,8 @@ impl Storage {
         let ring = ring(view, &place.namespace)?;
         let policy = policy(view, &place.namespace)?;
         let owners = Owners::at(view, &place.namespace, location.position);
-        let level = ReadLevel::strongest(coordinator, view, policy, owners, needed, true);
-        let state = get::read_as_leader(coordinator, ring, policy, &location.storage_key, level, self.scope.borrow());
+        let level = ReadLevel::strongest(policy, owners, needed, true);
+        let state = get::read_as_leader(coordinator, ring, &location.storage_key, level, self.scope.borrow());
         let state = state.await.map_err(unapplied)?;
         let mut read = get::to_get_result(ConflictPolicy::LastWriteWins, location.position, &state, 0);
         Ok((read.siblings.pop().map(|sibling| sibling.value.0), read.context))
@@ -275,9 +275,8 @@ impl Storage {
         let Self { coordinator, place, view, .. } = self;
         let storage_key = coordinator.locator.locate(&place.keyspace, key).storage_key;
         let ring = ring(view, &place.namespace)?;
-        let policy = policy(view, &place.namespace)?;
         let level = ReadLevel { needed: self.majority()?[0], mode: ReadMode::Plain };
-        get::read(coordinator, ring, policy, &storage_key, level, self.scope.borrow()).await.map_err(unapplied)
+        get::read(coordinator, ring, &storage_key, level, self.scope.borrow()).await.map_err(unapplied)
     }
 
     /// Like [`Self::read_record`], but a large value is cut short, unless its record is from before the namespace became
@@ -286,12 +285,11 @@ impl Storage {
         let Self { coordinator, place, view, .. } = self;
         let storage_key = coordinator.locator.locate(&place.keyspace, key).storage_key;
         let ring = ring(view, &place.namespace)?;
-        let policy = policy(view, &place.namespace)?;
         let level = ReadLevel { needed: self.majority()?[0], mode: ReadMode::Plain };
         let found = match self.read_local(key, true).await {
             Some(found) => found,
             None => {
-                let read = get::read_header(coordinator, ring, policy, &storage_key, level, self.scope.borrow());
+                let read = get::read_header(coordinator, ring, &storage_key, level, self.scope.borrow());
                 read.await.map_err(unapplied)?
             }
         };

@@ -32,9 +32,14 @@ pub(crate) struct Args {
     /// If the key has several concurrent values (siblings), select one of them by number, counting from 1.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     sibling: Option<u32>,
-    /// Make the read linearizable, so that no later read returns an older value.
+    /// With -r below a majority, repair the replicas that were read before returning. A read of a majority, which is the
+    /// default, is always linearizable.
     #[arg(long)]
     strict: bool,
+    /// If no majority of the key's owners responds, print what the reachable nodes hold instead of failing. That may be an
+    /// old value, or none. Use it to merge the value and write it back with `put --context`.
+    #[arg(long, conflicts_with_all = ["strict", "explain"])]
+    sloppy: bool,
     /// Show on standard error which nodes were contacted and how long each took to respond. Requires an administrator
     /// certificate.
     #[arg(long, conflicts_with = "context")]
@@ -74,7 +79,7 @@ Examples:
 
 impl Args {
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let Self { keys, out, sibling, strict, explain, context: only_context, encoding, connect } = self;
+        let Self { keys, out, sibling, strict, sloppy, explain, context: only_context, encoding, connect } = self;
         if keys.len() > 1 && (out.is_some() || sibling.is_some() || explain || only_context) {
             let text = "--out, --sibling, --explain and --context require a single key";
             return Err(crate::Usage(text.to_owned()).into());
@@ -85,6 +90,7 @@ impl Args {
         let bytes = keys.iter().map(|key| encoding.decode(key)).collect::<Result<Vec<Bytes>, _>>()?;
         let flags = format!("{}{}", connect.to_flags(), encoding.to_flag());
         connect.run(context, async |client, config| {
+            let client = &if sloppy { client.with_sloppy_reads() } else { client.clone() };
             let options = GetOptions { r: config.r, strict, ..GetOptions::default() };
             match &keys[..] {
                 [key] => {

@@ -142,8 +142,8 @@ struct SettingFlags {
     /// Existing values keep their expiry.
     #[arg(long, value_name = "DURATION", value_parser = parse_ttl)]
     ttl: Option<Duration>,
-    /// Whether to use sloppy quorums. If a replica does not respond, another node may then take its place and count
-    /// towards the quorum.
+    /// Whether to use sloppy quorums. If owners of a key do not respond, other nodes then take their place for a put that
+    /// keeps siblings, and for a reader that merges them.
     #[arg(long, value_name = "BOOL", action = ArgAction::Set)]
     sloppy: Option<bool>,
     /// The maximum number of requests per second that each node accepts for the namespace. Give a number or

@@ -66,7 +66,7 @@ pub(crate) struct QuorumFlags {
     #[arg(long, conflicts_with = "sloppy")]
     strict: bool,
     /// Use a sloppy quorum: if a replica is down, another node may accept the write in its place. That node counts
-    /// towards the write quorum (-w).
+    /// towards the write quorum (-w) only for a write that keeps siblings, such as a put.
     #[arg(long)]
     sloppy: bool,
 }

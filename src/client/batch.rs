@@ -126,6 +126,7 @@ pub(crate) struct Gets {
     pub(crate) namespace: Namespace,
     pub(crate) r: Option<Consistency>,
     pub(crate) strict: bool,
+    pub(crate) sloppy: bool,
 }
 
 impl Batch for Gets {
@@ -143,6 +144,7 @@ impl Batch for Gets {
             keys,
             r: self.r,
             strict: self.strict,
+            sloppy: self.sloppy,
             headers_only: false,
         })
     }
@@ -291,8 +293,8 @@ impl<B: Batch> Operation for BatchOperation<B> {
                     item.may_have_applied |= B::WRITES && error.may_have_applied();
                     self.retry |= item.may_have_applied;
                     item.last_error = Some(error.clone());
-                    // An item that does not fit must not end the retries of the other items.
-                    if retry_error.is_none() || !error.is_full() {
+                    // An item that does not fit or whose owners are down must not end the retries of the other items.
+                    if retry_error.is_none() || !error.is_full() && error.down_owners().is_empty() {
                         retry_error = Some(error);
                     }
                 }
@@ -342,10 +344,10 @@ impl Client {
             // request at a time, so a large batch finishes sooner if it is spread over the nodes.
             let items = remaining.drain(..).map(|index| (index, &keys[index], 0));
             let groups = self.group_by_owner(items, Strategy::Sticky, group_max);
+            let options = &options;
             let requests = groups.into_iter().map(|group| async move {
-                let gets =
-                    Gets { namespace: self.namespace.clone(), r: options.r.or(self.inner.r), strict: options.strict };
-                let operation = BatchOperation::new(gets, group.iter().map(|index| Blob(keys[*index].clone())));
+                let operation =
+                    BatchOperation::new(self.gets(options), group.iter().map(|index| Blob(keys[*index].clone())));
                 let found = self.run_batch(operation, &keys[group[0]], Strategy::Sticky, deadline).await;
                 (group, found)
             });

@@ -6,7 +6,9 @@
 //!    since step 2, or as a *hedge* if it is alive but slower than usual. Budgets limit how often both happen.
 //! 4. After a retryable error or a lost connection, the next node is tried. Once all nodes have been tried, a new round
 //!    starts after a backoff.
-//! 5. A node that reports a rate limit is healthy, so the same node is tried again after the delay that it returned.
+//! 5. If a node reports that too many of the key's owners are down, and they do not respond to this client either, the
+//!    operation fails without waiting for its deadline.
+//! 6. A node that reports a rate limit is healthy, so the same node is tried again after the delay that it returned.
 //!
 //! The [`Operation`] decides what to send and when the replies are sufficient, and `NodeOrder` supplies the nodes.
 //! Dropping the future cancels all attempts and discards their replies.
@@ -553,8 +555,15 @@ impl<'a> OperationDriver<'a> {
                 return Ok(true);
             }
             Ok(Some(error)) => {
+                // The node may be on the smaller side of a partition, so its word counts only if this client cannot reach
+                // those owners either.
+                let down = error.down_owners();
+                let is_hopeless = !down.is_empty() && !down.iter().any(|owner| self.order.may_reach(owner));
                 self.round_counts.full += u32::from(error.is_full());
                 self.failures.record_error_reply(&attempt.target, error);
+                if is_hopeless {
+                    return Err(self.give_up(false));
+                }
             }
             Err(error) => return Err(error.uncertain_if(self.failures.may_have_applied)),
         }

@@ -2,7 +2,7 @@
 //!
 //! A coordinated read takes one round trip to the coordinator, and another from there to the other owners. A client
 //! that is far from all owners saves the second one by asking R + 1 owners at once. If the first R responses have the
-//! same digest, they are the result that a coordinator would have returned. In every other case, the client repeats the
+//! same digest and confirm it, they are the result that a coordinator would have returned. In every other case, the client repeats the
 //! read through a coordinator, which merges the records and repairs the stale owner.
 //!
 //! The client measures both kinds of read, and uses direct reads only while they are faster.
@@ -109,7 +109,7 @@ impl Client {
         let is_direct =
             rtts.is_some_and(|(nearest, quorum)| routes.prefers_direct(nearest, quorum, self.routes().random()));
         let outcome = match plan.filter(|_| is_direct) {
-            Some(plan) => Box::pin(self.read_directly(plan, key, gets.strict, deadline)).await?,
+            Some(plan) => Box::pin(self.read_directly(plan, key, deadline)).await?,
             None => DirectOutcome::Undecided(None),
         };
 
@@ -174,7 +174,6 @@ impl Client {
         &self,
         DirectPlan { owners, needed, layout }: DirectPlan,
         key: &Bytes,
-        strict: bool,
         deadline: Instant,
     ) -> Result<DirectOutcome, ClientError> {
         let shape = RequestShape { kind: OperationKind::Read, items: 1, bytes: key.len(), exclusive: false };
@@ -187,7 +186,7 @@ impl Client {
 
         let ask = |(index, (_, owner)): (usize, (u64, Arc<Target>))| {
             let (namespace, key) = (self.namespace.clone(), Blob(key.clone()));
-            let get = DirectGet { namespace, key, layout, strict, is_primary: index == 0 };
+            let get = DirectGet { namespace, key, layout, strict: true, is_primary: index == 0 };
             self.routes().meter.attempts.increment();
             let request = Traced { trace, layout: None, request: Request::DirectGet(get) };
             async move { (ask_owner(&owner, request, deadline).await, owner) }

@@ -8,7 +8,7 @@ use dynamomini_wire::examine::{ExamineReply, ExamineRequest, ExplainableRequest,
 use dynamomini_wire::rpc;
 use dynamomini_wire::rpc::{Reply, Request, WriteMode};
 
-use crate::batch::{Batch, BatchOperation, BatchPut, Gets, Puts};
+use crate::batch::{Batch, BatchOperation, BatchPut, Puts};
 use crate::call::unexpected;
 use crate::choose::Strategy;
 use crate::{CausalContext, Client, ClientError, Found, GetOptions, SetOptions, Written};
@@ -87,7 +87,7 @@ impl Client {
     #[doc(hidden)]
     pub async fn explain_get(&self, key: Bytes, options: GetOptions) -> Result<WithExplanation<Found>, ClientError> {
         rpc::check_key(&key)?;
-        let gets = Gets { namespace: self.namespace.clone(), r: options.r.or(self.inner.r), strict: options.strict };
+        let gets = self.gets(&options);
         let operation = BatchOperation::new(Explaining(gets), [Blob(key.clone())]);
         let explained_outcome =
             self.run_batch(operation, &key, Strategy::Cheapest, self.deadline(options.timeout)).await.pop();

@@ -162,6 +162,7 @@ pub struct Client {
     inner: Arc<Inner>,
     namespace: Namespace,
     resolver: Option<Arc<dyn Resolve>>,
+    has_sloppy_reads: bool,
 }
 
 #[derive(Debug)]
@@ -227,7 +228,8 @@ impl Client {
         Self { namespace, ..self.clone() }
     }
 
-    /// Returns a clone of this client that passes siblings through `resolver` on every read.
+    /// Returns a clone of this client that passes siblings through `resolver` on every read. If the resolver
+    /// [merges](Resolve::merges), the clone has [sloppy reads](Self::with_sloppy_reads).
     ///
     /// ```no_run
     /// # async fn example(client: dynamomini::client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -247,7 +249,20 @@ impl Client {
     /// ```
     #[must_use]
     pub fn with_resolver(&self, resolver: impl Resolve) -> Self {
-        Self { resolver: Some(Arc::new(resolver)), ..self.clone() }
+        Self { has_sloppy_reads: resolver.merges(), resolver: Some(Arc::new(resolver)), ..self.clone() }
+    }
+
+    /// Returns a clone of this client for code that merges siblings and writes them back with [`Self::put`].
+    ///
+    /// If no majority of a key's owners responds, the clone's reads return what the reachable owners and fallback nodes
+    /// hold, instead of failing. **That may be an old value, or none.** The `put` then becomes a sibling of the values that
+    /// the read has missed, so nothing is lost.
+    ///
+    /// A read is never sloppy if it is [strict](GetOptions::strict), if its R is more than a majority, or if its namespace
+    /// keeps no siblings or has `sloppy = false`.
+    #[must_use]
+    pub fn with_sloppy_reads(&self) -> Self {
+        Self { has_sloppy_reads: true, ..self.clone() }
     }
 
     /// Creates a session, which tracks causal contexts to provide read-your-writes and monotonic reads, even at R=1.
@@ -286,7 +301,8 @@ impl Client {
         metrics
     }
 
-    /// Reads a key with the default options.
+    /// Reads a key with the default options. At the default R, the read is linearizable, and fails without a majority of
+    /// the key's owners, unless this handle has [sloppy reads](Self::with_sloppy_reads).
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the read fails. A missing key is not an error: the result has no siblings.
@@ -301,9 +317,18 @@ impl Client {
     pub async fn get_with(&self, key: impl Into<Bytes>, options: GetOptions) -> Result<Found, ClientError> {
         let key = key.into();
         rpc::check_key(&key)?;
-        let gets = Gets { namespace: self.namespace.clone(), r: options.r.or(self.inner.r), strict: options.strict };
-        let found = self.read(&key, gets, self.deadline(options.timeout)).await?;
+        let found = self.read(&key, self.gets(&options), self.deadline(options.timeout)).await?;
         Ok(resolve::apply(self.resolver.as_deref(), &key, found))
+    }
+
+    /// Combines the options of a read with the settings of this handle.
+    fn gets(&self, options: &GetOptions) -> Gets {
+        Gets {
+            namespace: self.namespace.clone(),
+            r: options.r.or(self.inner.r),
+            strict: options.strict,
+            sloppy: self.has_sloppy_reads && !options.strict,
+        }
     }
 
     /// Reads all keys with a prefix, page by page.

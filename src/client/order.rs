@@ -82,6 +82,15 @@ impl<'a> NodeOrder<'a> {
         self.table.as_ref().map(|table| &*table.view)
     }
 
+    /// Checks whether a node may still serve the request. That is unlikely once it has failed to respond to this client.
+    pub(crate) fn may_reach(&self, node: &NodeName) -> bool {
+        let Some(table) = self.table.as_ref().filter(|_| !self.is_single()) else { return false };
+        let is_usable = |(index, target): (usize, &Arc<Target>)| {
+            table.in_site[index] && target.label == node.as_str() && target.state() < NodeState::Suspect
+        };
+        table.targets.iter().enumerate().any(is_usable)
+    }
+
     /// Starts a new round.
     pub(crate) fn next_round(&mut self) {
         *self = Self { crosses_sites: self.crosses_sites, ..Self::new(self.routes, self.targets, self.strategy) };

@@ -13,6 +13,12 @@ pub trait Resolve: fmt::Debug + Send + Sync + 'static {
     /// Resolves two or more siblings of `key`. The result should not depend on the order of `siblings`, so that all
     /// readers agree.
     fn resolve(&self, key: &[u8], siblings: Vec<Sibling>) -> Vec<Sibling>;
+
+    /// Returns whether the result keeps the changes of all siblings. Only then is it safe to build on an old value, so
+    /// only then does the client have [sloppy reads](crate::Client::with_sloppy_reads).
+    fn merges(&self) -> bool {
+        true
+    }
 }
 
 /// Keeps all siblings, as clients without a resolver do.
@@ -23,6 +29,10 @@ impl Resolve for KeepAll {
     fn resolve(&self, _key: &[u8], siblings: Vec<Sibling>) -> Vec<Sibling> {
         siblings
     }
+
+    fn merges(&self) -> bool {
+        false
+    }
 }
 
 /// Keeps the sibling with the latest timestamp, according to the nodes' clocks.
@@ -32,6 +42,10 @@ pub struct LastWriteWins;
 impl Resolve for LastWriteWins {
     fn resolve(&self, _key: &[u8], siblings: Vec<Sibling>) -> Vec<Sibling> {
         siblings.into_iter().max_by_key(|sibling| (sibling.stamp, sibling.dot)).into_iter().collect()
+    }
+
+    fn merges(&self) -> bool {
+        false
     }
 }
 

@@ -216,8 +216,14 @@ impl Routes {
 
 /// Appends a no-op request to a frame. Nodes of every release respond to this request.
 pub(crate) fn encode_noop(frame: &mut BytesMut) {
-    let noop =
-        GetRequest { namespace: Namespace::default(), keys: Vec::new(), r: None, strict: false, headers_only: false };
+    let noop = GetRequest {
+        namespace: Namespace::default(),
+        keys: Vec::new(),
+        r: None,
+        strict: false,
+        sloppy: false,
+        headers_only: false,
+    };
     encode(&Traced::untraced(Request::Get(noop)), frame);
 }
 

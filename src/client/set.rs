@@ -39,7 +39,8 @@ impl SetOptions {
         self
     }
 
-    /// Sets whether fallback nodes may substitute for unresponsive owners. Defaults to the namespace's setting.
+    /// Sets whether fallback nodes may store the value for unresponsive owners. They count towards W only for an
+    /// [`update`](crate::Typed::update). Defaults to the namespace's setting.
     pub fn sloppy(mut self, sloppy: impl Into<Option<bool>>) -> Self {
         self.sloppy = sloppy.into();
         self
@@ -96,8 +97,8 @@ impl<K: Into<Bytes>, V: Into<Bytes>> From<(K, V)> for BatchSet {
 impl Client {
     /// Overwrites a key. The value replaces all versions that a quorum of the key's owners holds.
     ///
-    /// With a quorum write, which is the default, the write is linearizable, and concurrent writes leave one value. A
-    /// sloppy quorum can leave siblings: see [`Found::value`](crate::Found::value).
+    /// With a quorum write, which is the default, the write is linearizable, and fails without a majority of the owners.
+    /// At a weaker level, the later of two concurrent overwrites wins.
     ///
     /// # Errors
     /// The [`ClientError`] indicates whether a retry may succeed and whether the write may have been applied.

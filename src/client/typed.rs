@@ -100,6 +100,9 @@ impl Client {
 
 impl<C: Codec> Typed<C> {
     /// Makes this handle merge siblings with the value's own [`Merge`] implementation.
+    ///
+    /// Such a handle has [sloppy reads](Client::with_sloppy_reads): without a majority of a key's owners, it reads what it
+    /// can reach, which may be an old value or none. Use [`GetOptions::strict`] for a read that must fail instead.
     #[must_use]
     pub fn mergeable(self) -> Self
     where
@@ -118,7 +121,8 @@ impl<C: Codec> Typed<C> {
 
     /// Makes this handle merge siblings with a closure, which takes the place of any [resolver of the
     /// client](Client::with_resolver). The closure gets two or more values. Its result must not depend on their order,
-    /// or on whether a value occurs twice. If it fails, so does the call, with [`TypedError::Resolve`].
+    /// or on whether a value occurs twice. If it fails, so does the call, with [`TypedError::Resolve`]. Like a
+    /// [mergeable](Self::mergeable) handle, this one reads what it can reach if it has no majority of a key's owners.
     ///
     /// ```no_run
     /// # async fn example(client: dynamomini::client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -133,11 +137,13 @@ impl<C: Codec> Typed<C> {
         resolver: impl Fn(Vec<C::Value>) -> Result<C::Value, BoxError> + Send + Sync + 'static,
     ) -> Self {
         self.client.resolver = None;
+        self.client.has_sloppy_reads = true;
         self.resolver = Some(Arc::new(resolver));
         self
     }
 
-    /// Returns the value of a key, or `None` if the key does not exist.
+    /// Returns the value of a key, or `None` if the key does not exist. The read is linearizable, unless this handle
+    /// [can merge](Self::mergeable) and has no majority of the key's owners.
     ///
     /// # Errors
     /// Fails if the read fails, if the value does not decode, or if the key has siblings that this handle cannot merge.

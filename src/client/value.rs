@@ -187,7 +187,7 @@ pub struct PutOptions {
     pub condition: Option<Condition>,
     /// The number of replicas that must store the write before it is acknowledged.
     pub w: Option<Consistency>,
-    /// Whether fallback nodes may count towards W.
+    /// Whether fallback nodes may count towards W. They never do for a write that replaces all values.
     pub sloppy: Option<bool>,
     /// The timeout of the operation, including retries.
     pub timeout: Option<Duration>,
@@ -246,10 +246,9 @@ pub struct GetOptions {
     pub r: Option<Consistency>,
     /// The timeout of the operation, including retries.
     pub timeout: Option<Duration>,
-    /// Whether the read is linearizable: no later read returns an older value, even if a write reached only some
-    /// replicas. This guarantee requires R to be a majority of the owners, which is the default. A strict read takes
-    /// longer than a plain read only if the replicas differ. With a lower R, a strict read is not linearizable: before
-    /// returning, it merely repairs the replicas that it has read.
+    /// Whether the read fails without R owners, even if the handle has [sloppy reads](crate::Client::with_sloppy_reads).
+    /// With R below a majority, a strict read also repairs the replicas that it has read before it returns. For other
+    /// reads, this option changes nothing, because a read of a majority is always linearizable.
     pub strict: bool,
 }
 
@@ -268,7 +267,7 @@ impl GetOptions {
         self
     }
 
-    /// Sets whether the read is [linearizable](field@Self::strict).
+    /// Sets whether the read is [strict](field@Self::strict).
     #[must_use]
     pub fn strict(mut self, strict: bool) -> Self {
         self.strict = strict;

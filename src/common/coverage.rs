@@ -113,6 +113,8 @@ branches! {
     PartitionListed,
     /// A read queried an extra replica.
     ReadHedged,
+    /// A sloppy read returned the responses of fewer than R nodes.
+    ReadBelowQuorum,
     /// A read learned the size of a large record, and requested the record again with memory for it.
     LargeRecordFetchedAgain,
     /// A read waited for other reads of large records to free their memory.

@@ -395,7 +395,7 @@ impl WatchPoll<'_> {
                 }
             }
 
-            let mut state = Box::pin(get::read(coordinator, ring, policy, storage_key, level, scope)).await?;
+            let mut state = Box::pin(get::read(coordinator, ring, storage_key, level, scope)).await?;
             state.merge(&local);
             Ok::<_, ServeError>(Some(state).filter(|state| !self.can_skip_in_scan(state)))
         };

@@ -21,7 +21,7 @@ use crate::{get, keyspace, limits, policy};
 /// Returns this owner's state of a key. After an error, the client repeats the read through a coordinator.
 pub async fn direct_get(
     coordinator: &Arc<Coordinator>,
-    DirectGet { namespace, key, layout, strict, is_primary }: DirectGet,
+    DirectGet { namespace, key, layout, is_primary, .. }: DirectGet,
     scope: RequestScope<'_>,
 ) -> Result<DirectRead, ServeError> {
     rpc::check_key(&key)?;
@@ -37,7 +37,7 @@ pub async fn direct_get(
     coordinator.meters.direct_gets.increment();
     coordinator.meters.gets.count(usize::from(is_primary));
 
-    let options = FetchOptions { digest_only: false, confirmed: strict, header_only: false };
+    let options = FetchOptions { digest_only: false, confirmed: true, header_only: false };
     let storage_key = &location.storage_key;
     let stored = match coordinator.replica.fetch_one(storage_key.clone(), options, scope.deadline).await?.fetched {
         Fetched::Missing => None,

@@ -34,8 +34,6 @@ pub(crate) struct ExpiredRead<'a> {
     pub(crate) conflict: ConflictPolicy,
     /// The quorum of the read.
     pub(crate) needed: Quorum,
-    /// Whether the read must be answered even if the key cannot be deleted, as with a sloppy quorum.
-    pub(crate) is_sloppy: bool,
 }
 
 impl ExpiredRead<'_> {
@@ -48,13 +46,8 @@ impl ExpiredRead<'_> {
         scope: RequestScope<'_>,
         to_result: impl Fn(&Siblings, u64) -> KeyRead,
     ) -> Result<KeyRead, ServeError> {
-        // A sloppy read keeps half of its time, so that its response arrives even if the delete times out.
-        let now = Instant::now();
-        let deadline =
-            if self.is_sloppy { now + scope.deadline.saturating_duration_since(now) / 2 } else { scope.deadline };
-        let (key, scope) = (&self.location.storage_key, RequestScope { deadline, ..scope });
-
-        let mut may_repeat = !self.is_sloppy;
+        let key = &self.location.storage_key;
+        let mut may_repeat = true;
         loop {
             let wall_ms = coordinator.env.expiry_ms();
             let read = to_result(&state, wall_ms);
@@ -86,16 +79,14 @@ impl ExpiredRead<'_> {
                     }
                 }
                 // The next attempt avoids the owner that has failed. It is conditional, so repeating it is harmless.
-                Err(error) if may_repeat && Instant::now() < deadline && misses_working_node(&error, coordinator) => {
+                Err(error)
+                    if may_repeat && Instant::now() < scope.deadline && misses_working_node(&error, coordinator) =>
+                {
                     may_repeat = false;
                     continue;
                 }
                 Err(error) => error,
             };
-            if self.is_sloppy {
-                tracing::debug!(%error, "failed to delete an expired key; the next read will retry");
-                return Ok(read);
-            }
             return Err(ServeError::unavailable(
                 error.reason().prefixed("the key has expired, but could not be deleted: "),
             ));

@@ -74,6 +74,8 @@ pub(crate) struct ReplicationOptions {
     /// Whether the write is an overwrite. If so, each replica must report which of its versions the record does not
     /// supersede.
     pub(crate) replaces: bool,
+    /// Whether fallback nodes count towards the quorum. If not, they only keep a copy for an owner that is down.
+    pub(crate) is_sloppy: bool,
     /// Whether the quorum may need acknowledgements from other sites.
     pub(crate) needs_other_sites: bool,
     /// Whether to report when all replicas in this site have responded, instead of when the quorum is decided.
@@ -270,7 +272,7 @@ impl Replication {
                 if !is_fallback {
                     shared.replica.last_seen_writes().record_acknowledged(node, self.key.clone(), self.minted.dot);
                 }
-                self.quorum.ack(node)
+                if is_fallback && !self.options.is_sloppy { self.quorum.ack_copy(node) } else { self.quorum.ack(node) }
             }
             Err(error) => {
                 let fallbacks = || self.fallbacks.reachable(shared);

@@ -22,6 +22,7 @@ use dynamomini_wire::sync::TreeId;
 use futures_util::stream::{FuturesUnordered, Stream};
 use futures_util::{StreamExt, stream};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 use tracing::Instrument;
 
 use crate::coordinator::Coordinator;
@@ -29,10 +30,13 @@ use crate::expiry::ExpiredRead;
 use crate::read::Read;
 use crate::read_level::{ReadLevel, ReadMode, Replicas};
 use crate::scope::{OwnedScope, RequestScope, Respond, StageTimings};
-use crate::{ClientKind, keyspace, level, policy, quorum_in, ring_of};
+use crate::{ClientKind, consensus, keyspace, level, policy, quorum_in, ring_of};
 
 /// The number of a request's keys that are read concurrently.
 const CONCURRENCY: usize = 16;
+/// A sloppy read waits for a majority of the owners for at most this fraction of its time. The rest is for the reachable
+/// nodes, and for the write that usually follows.
+const MAJORITY_TIME_DIVISOR: u32 = 4;
 
 /// Starts reading each key. `respond` receives one outcome for each key, in order.
 pub fn get(
@@ -74,6 +78,8 @@ struct Get {
     policy: NamespacePolicy,
     needed: Quorum,
     is_strict: bool,
+    /// Whether the read falls back to the reachable nodes if it cannot get its quorum from the owners.
+    is_sloppy: bool,
     client_kind: ClientKind,
     headers_only: bool,
 }
@@ -82,7 +88,7 @@ impl Get {
     /// Validates a request and takes out its keys.
     fn new(
         coordinator: &Arc<Coordinator>,
-        GetRequest { namespace, keys, r, strict, headers_only }: GetRequest,
+        GetRequest { namespace, keys, r, strict, sloppy, headers_only }: GetRequest,
         client_kind: ClientKind,
     ) -> Result<(Self, Vec<Blob>), ServeError> {
         if keys.len() > limits::BATCH_KEYS_MAX {
@@ -95,57 +101,93 @@ impl Get {
         let keyspace = keyspace(&view, &namespace)?.clone();
         let copies = view.copies(&namespace).unwrap_or(Copies::settled(policy.n));
         let needed = quorum_in(&view, ring_of(&view, copies)?, Verb::Read, level(&policy, Verb::Read, r))?;
+        // A level above a majority is a request for current data, and a namespace without siblings has nothing to merge.
+        let allows_sloppy = policy.sloppy && policy.conflict == ConflictPolicy::Siblings;
+        let is_sloppy =
+            sloppy && !strict && allows_sloppy && needed.size() <= policy.n / 2 + 1 && !needed.needs_several_sites();
         coordinator.meters.gets.count(keys.len());
         let coordinator = coordinator.clone();
-        let get =
-            Self { coordinator, view, keyspace, copies, policy, needed, is_strict: strict, client_kind, headers_only };
+        let get = Self {
+            coordinator,
+            view,
+            keyspace,
+            copies,
+            policy,
+            needed,
+            is_strict: strict,
+            is_sloppy,
+            client_kind,
+            headers_only,
+        };
         Ok((get, keys))
     }
 
     /// Starts the read of one key.
     fn start(self, key: &[u8], scope: OwnedScope, respond: impl Respond<KeyRead>) {
-        let (coordinator, view, policy) = (self.coordinator.clone(), self.view.clone(), self.policy.clone());
-        let ring = match rpc::check_key(key).and_then(|()| ring_of(&view, self.copies)) {
+        if let Err(error) = rpc::check_key(key) {
+            return respond(Err(error), &scope);
+        }
+        let location = self.coordinator.locator.locate(&self.keyspace, key);
+        let tree = TreeId { partition: self.view.partitions().of(location.position), copies: self.copies };
+        let owners = Owners::of(&self.view, tree);
+        let strongest = ReadLevel::strongest(&self.policy, owners, self.needed, self.is_strict);
+        if !self.is_sloppy {
+            return self.read(location, strongest, scope, respond);
+        }
+
+        let sloppy = ReadLevel { needed: self.needed, mode: ReadMode::Sloppy };
+        let majority = consensus::majority(&self.view, &self.policy, owners);
+        if !strongest.is_linearizable() || !consensus::has_majority(&self.coordinator, owners, majority) {
+            return self.read(location, sloppy, scope, respond);
+        }
+
+        // Gossip takes a while to report a partition, so the majority may turn out to be unreachable.
+        let (get, same_location, deadline) = (self.clone(), location.clone(), scope.deadline);
+        let respond = move |result: Result<KeyRead, ServeError>, scope: &OwnedScope| match result {
+            Err(error) if error.is_retryable() => {
+                get.read(same_location, sloppy, OwnedScope { deadline, ..scope.clone() }, respond);
+            }
+            result => respond(result, scope),
+        };
+        let now = Instant::now();
+        let deadline = now + deadline.saturating_duration_since(now) / MAJORITY_TIME_DIVISOR;
+        self.read(location, strongest, OwnedScope { deadline, ..scope }, respond);
+    }
+
+    /// Reads a key at one level.
+    fn read(self, location: KeyLocation, level: ReadLevel, scope: OwnedScope, respond: impl Respond<KeyRead>) {
+        let (coordinator, view) = (self.coordinator.clone(), self.view.clone());
+        let ring = match ring_of(&view, self.copies) {
             Ok(ring) => ring,
             Err(error) => return respond(Err(error), &scope),
         };
-        let location = coordinator.locator.locate(&self.keyspace, key);
-        let replicas = Replicas { ring, policy: &policy, partition: ring.partitions().of(location.position) };
-        let level = match self.is_strict || self.client_kind == ClientKind::SingleValue {
-            true => self.strongest_level(&location),
-            false => ReadLevel { needed: self.needed, mode: ReadMode::Plain },
-        };
-
+        let replicas = Replicas { ring, partition: ring.partitions().of(location.position) };
         let key = location.storage_key.clone();
         let header_only = self.headers_only;
         let finish = move |found, scope: &OwnedScope| match found {
-            Ok(found) => self.finish(location, found, scope, respond),
+            Ok(found) => self.finish(location, level, found, scope, respond),
             Err(error) => respond(Err(error), scope),
         };
         start_read(&coordinator, replicas, key, level, header_only, scope, finish);
     }
 
-    fn strongest_level(&self, location: &KeyLocation) -> ReadLevel {
-        let tree = TreeId { partition: self.view.partitions().of(location.position), copies: self.copies };
-        let owners = Owners::of(&self.view, tree);
-        ReadLevel::strongest(&self.coordinator, &self.view, &self.policy, owners, self.needed, self.is_strict)
-    }
-
-    /// Responds with the state that a read has found. If the value has expired, and the read is at a level that
-    /// consensus can serve, the key is deleted first.
-    fn finish(self, location: KeyLocation, found: PartialState, scope: &OwnedScope, respond: impl Respond<KeyRead>) {
+    /// Responds with the state that a read has found. If the value has expired, a linearizable read deletes the key first.
+    fn finish(
+        self,
+        location: KeyLocation,
+        level: ReadLevel,
+        found: PartialState,
+        scope: &OwnedScope,
+        respond: impl Respond<KeyRead>,
+    ) {
         let wall_ms = self.coordinator.env.expiry_ms();
-        let uses_consensus = |level: ReadLevel| matches!(level.mode, ReadMode::Linearizable | ReadMode::Joint);
-        let has_expired = found.state.has_expired(self.policy.conflict, wall_ms);
-        if !has_expired || !uses_consensus(self.strongest_level(&location)) {
+        if !level.is_linearizable() || !found.state.has_expired(self.policy.conflict, wall_ms) {
             return respond(Ok(self.to_result(&location, &found, wall_ms)), scope);
         }
 
         let (coordinator, scope) = (self.coordinator.clone(), scope.clone());
         let delete = async move {
-            let is_sloppy = self.policy.sloppy && !self.is_strict;
-            let read =
-                ExpiredRead { location: &location, conflict: self.policy.conflict, needed: self.needed, is_sloppy };
+            let read = ExpiredRead { location: &location, conflict: self.policy.conflict, needed: self.needed };
             let to_result =
                 |state: &Siblings, wall_ms| self.to_result(&location, &found.updated(state.clone()), wall_ms);
             respond(read.finish(&self.coordinator, found.state.clone(), scope.borrow(), to_result).await, &scope);
@@ -215,12 +257,11 @@ fn start_read(
 pub async fn read(
     coordinator: &Coordinator,
     ring: &Ring,
-    policy: &NamespacePolicy,
     key: &StorageKey,
     level: ReadLevel,
     scope: RequestScope<'_>,
 ) -> Result<Siblings, ServeError> {
-    let replicas = Replicas { ring, policy, partition: coordinator.locator.partition_in(ring, key) };
+    let replicas = Replicas { ring, partition: coordinator.locator.partition_in(ring, key) };
     let found =
         scope.wait_for(|scope, respond| start_read(coordinator, replicas, key.clone(), level, false, scope, respond));
     Ok(found.await?.state)
@@ -230,13 +271,12 @@ pub async fn read(
 pub async fn read_as_leader(
     coordinator: &Coordinator,
     ring: &Ring,
-    policy: &NamespacePolicy,
     key: &StorageKey,
     level: ReadLevel,
     scope: RequestScope<'_>,
 ) -> Result<Siblings, ServeError> {
     debug_assert!(!level.needed.is_per_site(), "a leader reads a majority of all owners");
-    let replicas = Replicas { ring, policy, partition: coordinator.locator.partition_in(ring, key) };
+    let replicas = Replicas { ring, partition: coordinator.locator.partition_in(ring, key) };
     let found = scope.wait_for(|scope, respond| {
         let read = Read::new(coordinator, replicas, key.clone(), level, false, scope, respond);
         coordinator.start(key.bucket, read.by_leader());
@@ -248,12 +288,11 @@ pub async fn read_as_leader(
 pub async fn read_header(
     coordinator: &Coordinator,
     ring: &Ring,
-    policy: &NamespacePolicy,
     key: &StorageKey,
     level: ReadLevel,
     scope: RequestScope<'_>,
 ) -> Result<PartialState, ServeError> {
-    let replicas = Replicas { ring, policy, partition: coordinator.locator.partition_in(ring, key) };
+    let replicas = Replicas { ring, partition: coordinator.locator.partition_in(ring, key) };
     scope.wait_for(|scope, respond| start_read(coordinator, replicas, key.clone(), level, true, scope, respond)).await
 }
 

@@ -38,6 +38,9 @@ pub struct KeyWrite {
     tree: TreeId,
     /// Whether the write replaces all versions that a quorum holds.
     pub(crate) replaces: bool,
+    /// Whether fallback nodes may coordinate the write and count towards W. Only a write that keeps the versions that it
+    /// has not seen can do without the owners.
+    pub(crate) is_sloppy: bool,
     pub(crate) is_delete: bool,
 }
 
@@ -55,12 +58,14 @@ impl KeyWrite {
         check_context(&item.context, &location)?;
 
         let settings = &request.settings;
+        let replaces = request.replaces_all(item) || settings.last_wins() && item.condition.is_none();
         Ok(Self {
             request: request.clone(),
             index,
             tree: TreeId { partition: settings.view.partitions().of(location.position), copies: settings.copies },
             location,
-            replaces: request.replaces_all(item) || settings.last_wins() && item.condition.is_none(),
+            replaces,
+            is_sloppy: settings.sloppy && !replaces && item.condition.is_none(),
             is_delete: item.value.is_none(),
         })
     }
@@ -87,27 +92,14 @@ impl KeyWrite {
             return false;
         }
 
-        let (settings, majority) = (&self.request.settings, self.majority());
         // A `local-quorum` write must not depend on other sites, even if its site holds most of the copies.
         let is_majority = |(needed, majority): (Quorum, Quorum)| needed.size() >= majority.size() && !needed.is_local();
-        let is_quorum_write = self.needed().into_iter().zip(majority).all(is_majority);
-        // If even a sloppy quorum is unavailable, use consensus, which fails the write without storing it anywhere.
-        let has_majority = || consensus::has_majority(&self.request.shared, self.owners(), majority);
-        is_conditional || is_quorum_write && (!settings.sloppy || has_majority() || !self.has_sloppy_quorum())
+        is_conditional || self.needed().into_iter().zip(self.majority()).all(is_majority)
     }
 
     fn majority(&self) -> [Quorum; 2] {
         let settings = &self.request.settings;
         consensus::majority(&settings.view, &settings.policy, self.owners())
-    }
-
-    fn has_sloppy_quorum(&self) -> bool {
-        let shared = &self.request.shared;
-        let owners = self.owners().read;
-        let is_up = |owner: &NodeId| shared.peer(*owner).accepts(Access::Write);
-        let coverable = owners.iter().filter(|owner| !is_up(owner) && !self.request.settings.view.is_remote(**owner));
-        let covered: Vec<&NodeId> = coverable.take(self.fallbacks().reachable(shared).len()).collect();
-        self.needed()[0].is_met(owners, |owner| is_up(owner) || covered.contains(&owner))
     }
 
     fn fallbacks(&self) -> Fallbacks {
@@ -205,8 +197,12 @@ impl KeyWrite {
         let absent = request.settings.view.catalog().absent_member();
         let quorum = PutQuorum::start(needed, [owners.read, owners.other], absent, obstacle, is_remote, reachable);
         let needs_other_sites = !has_quorums(owners, needed, |node| !is_remote(*node));
-        let options =
-            ReplicationOptions { replaces: self.replaces, needs_other_sites, ..ReplicationOptions::default() };
+        let options = ReplicationOptions {
+            replaces: self.replaces,
+            is_sloppy: self.is_sloppy,
+            needs_other_sites,
+            ..ReplicationOptions::default()
+        };
         let report =
             move |replication: &Replication, shared: &Shared| sender.send(replication.outcome(needed[0], shared));
         let (scope, key) = (request.scope.borrow().detach(), self.location.storage_key.clone());
@@ -257,7 +253,7 @@ impl KeyWrite {
         let (member, ring) = (settings.view.members().get(&shared.id), settings.view.ring(settings.copies));
         let stores_data =
             |(member, ring): (&MemberInfo, &Ring)| member.weight > 0 && ring.has_copies_in(&member.zone.site());
-        settings.sloppy
+        self.is_sloppy
             && member.zip(ring).is_some_and(stores_data)
             && !self.has_other_coordinator(|owner| owner.is_connected())
     }

@@ -61,7 +61,7 @@ pub use changes::changes;
 pub use coordinator::Coordinator;
 pub use count::{count, partition_counts};
 pub use direct_get::{direct_get, find_duplicates};
-use dynamomini_gossip::members::peer::Access;
+use dynamomini_gossip::members::peer::{Access, PeerState};
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::keyspace::Keyspace;
@@ -90,10 +90,9 @@ const LISTED_NAMESPACES_MAX: usize = 20;
 /// The kind of client that a request comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientKind {
-    /// A client that sees siblings, and chooses whether a read is strict.
+    /// A client that sees siblings.
     Native,
-    /// A client that sees one value per key, such as a Redis client. Its reads are linearizable unless they need a
-    /// sloppy quorum.
+    /// A client that sees one value per key, such as a Redis client.
     SingleValue,
 }
 
@@ -208,9 +207,28 @@ pub fn has_quorums(owners: Owners<'_>, needed: [Quorum; 2], counts: impl Fn(&Nod
     needed[0].is_met(owners.read, &counts) && (owners.other.is_empty() || needed[1].is_met(owners.other, &counts))
 }
 
-/// Checks whether repeating a request for a key is pointless, because it would lack its quorum again. An owner does not
-/// count if it is known to be down, if it has been catching up for some time, or if the request has failed with `error`
-/// because the owner's store is full.
+/// Fails if gossip reports so many owners as down that the others are no quorum. The error tells a client that waiting
+/// is pointless, unless the client itself can reach those owners.
+pub fn check_owners_are_up(
+    base: &NodeHandles,
+    verb: Verb,
+    owners: &[NodeId],
+    needed: Quorum,
+) -> Result<(), ServeError> {
+    let is_up = |owner: &NodeId| base.peer(*owner).state() != PeerState::Down;
+    if needed.is_met(owners, is_up) {
+        return Ok(());
+    }
+    let (up, down): (Vec<NodeId>, Vec<NodeId>) = needed.eligible(owners).iter().copied().partition(is_up);
+    let reason = Reason { text: "is down".to_owned(), code: Some(ErrorCode::OwnerDown) };
+    let failure = |node| ReplicaFailure { node, reason: reason.clone(), maybe_applied: false };
+    let failures: Vec<ReplicaFailure> = down.into_iter().map(failure).collect();
+    Err(quorum_error(base, verb, needed, up, &failures, false))
+}
+
+/// Checks whether repeating a request that needs a key's owners is pointless, because it would lack its quorum again. An
+/// owner does not count if it is known to be down, if it has been catching up for some time, or if the request has failed
+/// with `error` because the owner's store is full.
 pub fn is_hopeless(
     base: &NodeHandles,
     (namespace, key): (&Namespace, &[u8]),
@@ -232,11 +250,6 @@ pub fn is_hopeless(
         _ => Vec::new(),
     };
     let owners = Owners::at(&view, namespace, base.locator.hash().position(namespace, key));
-    // Fallback nodes may take the place of owners that are down. They were already tried for the owners that are full.
-    let is_sloppy = policy.sloppy && !needs_consensus;
-    let up = || view.members().keys().filter(|node| !base.peer(**node).state().has_failed());
-    let has_fallbacks =
-        is_sloppy && up().count() >= usize::from(needed[0].size()) && up().any(|node| !owners.read.contains(node));
     // An owner that is catching up still stores the writes that bypass consensus.
     let needs_votes = needs_consensus || verb == Verb::Read || !needed[0].is_local() && needed[0].size() > policy.n / 2;
     let counts = |node: &NodeId| {
@@ -247,9 +260,8 @@ pub fn is_hopeless(
             if *node == base.id { base.replica.gate().is_long_closed() } else { peer.is_long_behind() };
         let is_behind = is_catching_up && !base.serves(*node, ReadScope::Tree(owners.tree))
             || *node != base.id && recovering.contains(node);
-        let is_missing = peer.state().has_failed() && !has_fallbacks;
-        let cannot_vote = is_behind && needs_votes && !is_sloppy;
-        !is_full && !is_missing && !cannot_vote
+        let cannot_vote = is_behind && needs_votes;
+        !is_full && !peer.state().has_failed() && !cannot_vote
     };
     !has_quorums(owners, joint_quorums(needed, owners), counts)
         || needs_consensus && !has_quorums(owners, consensus::majority(&view, policy, owners), counts)

@@ -1,18 +1,15 @@
-//! Overwrites that do not use consensus. An overwrite bypasses consensus if W is below a majority or if it needs a
-//! sloppy quorum. Such an overwrite replaces all versions that a quorum of the replicas holds, and is eventually
-//! consistent.
+//! Overwrites that do not use consensus, because W is below a majority or confined to one site. Such an overwrite
+//! replaces all versions that a quorum of the owners holds, and is eventually consistent.
 //!
 //! The coordinator replaces the versions in its local replica and replicates the record like any other write. Each
 //! replica reports which of its earlier versions the new record does not supersede. Usually there are no such versions,
 //! and the overwrite costs the same as a put. If there are some, the coordinator adds them to the record's context and
-//! writes the record again. It does so only once, because any version that appears later is concurrent and stays as a
-//! sibling.
+//! writes the record again. It does so only once. Of the overwrites that still meet in a record, readers
+//! [see only the latest](dynamomini_model::version::Siblings::mark_overwrite).
 //!
 //! Of two concurrent overwrites, only the one with the later stamp replaces the other. If each replaced the other, the
 //! key would be left without a value. A write must therefore never have an earlier stamp than a version that it
-//! replaces, so a coordinator whose clock or data may be behind first reads from the other owners. A coordinator cannot
-//! tell that its clock is behind until it hears from a member whose clock is ahead. Until then, the old and the new
-//! value both remain as siblings.
+//! replaces, so a coordinator whose clock or data may be behind first reads from the other owners.
 //!
 //! A delayed duplicate of a request may arrive after a retry has completed on another node. The duplicate must not
 //! replace versions that were written since then. Requests therefore carry their send time, and a request that arrives

@@ -80,7 +80,9 @@ async fn pass_on_write(
     let obstacle = |node| super::write_obstacle(coordinator, node, true);
     let quorum = PutQuorum::start(all, [&targets, &[]], None, obstacle, |_| false, || fallbacks.reachable(coordinator));
     let minted = Minted { dot, may_replace: replaces, record: record.0 };
-    let options = ReplicationOptions { replaces, waits_for_site: true, ..ReplicationOptions::default() };
+    // The receipts tell the coordinator which copies are on fallback nodes, and it decides whether those count.
+    let options =
+        ReplicationOptions { replaces, is_sloppy: true, waits_for_site: true, ..ReplicationOptions::default() };
     let (sender, receipts) = oneshot::channel();
     let report = move |replication: &Replication, shared: &Shared| {
         if let Some(missed) = replication.missed() {

@@ -4,8 +4,9 @@
 //! differ, it fetches and merges the full records, and writes the result back to the stale replicas (read repair).
 //!
 //! A linearizable read also needs each replica to confirm its record. By confirming, a replica reports that it has not
-//! promised a consensus ballot higher than the record's ballot. If the replicas differ or do not confirm, the read is
-//! submitted to [`consensus`] instead.
+//! promised a consensus ballot higher than the record's ballot. If the replicas do not confirm or have different ballots,
+//! the read is submitted to [`consensus`] instead. Replicas that differ only by puts need no consensus: the read merges
+//! them, and waits for the repair, as in the register of Attiya, Bar-Noy and Dolev (1995).
 //!
 //! A read of the header follows the same steps, but the replicas leave out large values while they are being compared.
 //! Merging, repair and consensus always use whole records. The embedded engine has the header and the first bytes of
@@ -22,7 +23,8 @@ use dynamomini_gossip::members::peers::{CallOptions, PeerError};
 use dynamomini_model::record;
 use dynamomini_model::record::PartialState;
 use dynamomini_model::types::NodeId;
-use dynamomini_model::version::{Context, Siblings};
+use dynamomini_model::version::{Ballot, Context, Siblings, Version};
+use dynamomini_placement::quorum::Quorum;
 use dynamomini_replica::Apply;
 use dynamomini_replica::fetch::{FetchOptions, FetchedRecord, is_large};
 use dynamomini_replica::locator::key_ref;
@@ -40,12 +42,12 @@ use tokio::time::Instant;
 use crate::call::{LocalCall, PeerCall, Response};
 use crate::key_queue::Pending;
 use crate::machine::{Deferred, Event, StateMachine, Status, Step};
-use crate::quorum::{Candidates, GetQuorum, GetStep, ReplicaFailure, Tally};
+use crate::quorum::{Candidates, GetQuorum, GetStep, Role, Tally};
 use crate::read_level::{ReadLevel, ReadMode, Replicas};
 use crate::record_memory::RecordPermit;
 use crate::scope::{OwnedScope, Respond};
 use crate::shared::Shared;
-use crate::{consensus, dedup, failures_at_deadline, quorum_error};
+use crate::{check_owners_are_up, consensus, dedup, failures_at_deadline, quorum_error};
 
 /// The state of one read.
 pub(crate) struct Read {
@@ -107,6 +109,17 @@ impl StateMachine for Read {
             (Event::Start, _) if self.level.mode == ReadMode::Joint => return self.propose(step),
             (Event::Start, Phase::Starting(candidates)) => {
                 let candidates = std::mem::take(candidates);
+                if self.level.mode != ReadMode::Sloppy
+                    && candidates.iter().any(|(_, role)| *role == Role::DownOwner)
+                    && let Err(error) = check_owners_are_up(
+                        step.shared,
+                        Verb::Read,
+                        &self.owners,
+                        Quorum::any(self.level.needed.size()),
+                    )
+                {
+                    return self.finish(Err(error));
+                }
                 step.shared.read_hedge.on_read();
                 self.memory = step.shared.read_memory.try_unsized();
                 self.phase = Phase::Comparing;
@@ -353,8 +366,15 @@ impl Read {
         shared.record_stage(&self.scope.stages, stage, step.since(self.started));
         step.next_phase();
 
+        let has_time = step.now < self.scope.deadline;
+        let responses = u8::try_from(self.quorum.replies().len()).unwrap_or(u8::MAX);
         match outcome {
-            GetStep::GiveUp if self.level.is_confirmed() && step.now < self.scope.deadline => {}
+            GetStep::GiveUp if self.level.is_confirmed() && has_time => return self.propose(step),
+            // A sloppy read makes do with the nodes that have responded.
+            GetStep::GiveUp if self.level.mode == ReadMode::Sloppy && responses > 0 && has_time => {
+                coverage::reached(Branch::ReadBelowQuorum);
+                self.level.needed = Quorum::any(responses);
+            }
             GetStep::Wait | GetStep::GiveUp => {
                 let responded = self.quorum.replies().iter().map(|(node, _)| *node);
                 let failures = failures_at_deadline(self.quorum.tally(), false);
@@ -370,7 +390,7 @@ impl Read {
             _ if is_merging => return self.merge(step),
             GetStep::Agreed => {
                 if let Some(found) = self.agreed_state() {
-                    return self.finish(self.check_not_only_fallbacks(&found.state, shared).map(|()| found));
+                    return self.finish(Ok(found));
                 }
             }
             GetStep::Differ(_) => {
@@ -378,7 +398,9 @@ impl Read {
                 shared.meters.digest_mismatches.increment();
             }
         }
-        if self.level.is_confirmed() {
+        // If the latest write was a put, the replicas probably have the same ballot.
+        let is_put = |(_, found): &(u64, PartialState)| found.state.versions().iter().any(Version::is_minted);
+        if self.level.is_confirmed() && (self.is_unconfirmed || !self.records.iter().any(is_put)) {
             return self.propose(step);
         }
 
@@ -386,6 +408,9 @@ impl Read {
         // preferably from the replicas that have already responded.
         let mut candidates: Candidates = self.quorum.candidates().into();
         candidates.sort_by_key(|(candidate, _)| self.quorum.replies().iter().all(|(node, _)| node != candidate));
+        if *outcome == GetStep::GiveUp {
+            candidates.truncate(usize::from(responses));
+        }
         self.phase = Phase::Merging;
         self.records.clear();
         let outcome = self.query(candidates, step);
@@ -400,25 +425,11 @@ impl Read {
         Some(self.records.swap_remove(index).1)
     }
 
-    /// Fails if the state is empty and no owner has responded. A fallback node holds only the writes that it
-    /// accepted on behalf of an owner, so it cannot prove that a key is absent.
-    fn check_not_only_fallbacks(&self, state: &Siblings, shared: &Shared) -> Result<(), ServeError> {
-        if !state.is_empty() || self.quorum.replies().iter().any(|(node, _)| self.owners.contains(node)) {
-            return Ok(());
-        }
-        let failure = |node: &NodeId| ReplicaFailure { node: *node, reason: "is down".into(), maybe_applied: false };
-        let failures: Vec<ReplicaFailure> = self.owners.iter().map(failure).collect();
-        Err(quorum_error(shared, Verb::Read, self.level.needed, [], &failures, false))
-    }
-
     /// Merges the replicas' records.
     fn merge(&mut self, step: &mut Step<'_>) -> Status {
         let mut states = self.records.iter().map(|(_, found)| &found.state);
         let mut merged = states.next().cloned().unwrap_or_default();
         states.for_each(|state| merged.merge(state));
-        if let Err(error) = self.check_not_only_fallbacks(&merged, step.shared) {
-            return self.finish(Err(error));
-        }
         if merged.versions().len() <= 1 {
             return self.repair(merged, step);
         }
@@ -434,8 +445,17 @@ impl Read {
         Status::Running
     }
 
+    /// Checks whether every replica that has responded has this ballot.
+    fn is_ballot_confirmed(&self, ballot: Ballot) -> bool {
+        let has_missing = self.quorum.replies().iter().any(|(_, digest)| digest.is_none());
+        self.records.iter().all(|(_, found)| found.state.ballot() == ballot) && (!has_missing || ballot == Ballot::NONE)
+    }
+
     /// Writes the merged state to the owners whose response differed from it. Fallback nodes are not repaired.
     fn repair(&mut self, state: Siblings, step: &mut Step<'_>) -> Status {
+        if self.level.is_confirmed() && !self.is_ballot_confirmed(state.ballot()) {
+            return self.propose(step);
+        }
         let shared = step.shared;
         let record = record::encode(shared.locator.hash(), &self.key.key, &state);
         let (digest, mut holders) = (record::digest(&record), Tally::default());
@@ -447,7 +467,7 @@ impl Read {
         }
 
         // If the limit on background work is reached, skip the repair. The next read will try again.
-        let is_awaited = self.level.mode == ReadMode::Repairing;
+        let is_awaited = matches!(self.level.mode, ReadMode::Repairing | ReadMode::Linearizable);
         let permit = if is_awaited || !holders.is_waiting() { None } else { shared.background_permit() };
         if !holders.is_waiting() || !is_awaited && permit.is_none() {
             return self.finish(Ok(state.into()));
@@ -474,7 +494,7 @@ impl Read {
     }
 
     /// Counts a repaired replica. A read that waits for the repair fails unless a quorum then holds the state.
-    fn on_repaired(&mut self, node: NodeId, stored: Result<Option<Context>, PeerError>, step: &Step<'_>) -> Status {
+    fn on_repaired(&mut self, node: NodeId, stored: Result<Option<Context>, PeerError>, step: &mut Step<'_>) -> Status {
         let Phase::Repairing { state, holders, .. } = &mut self.phase else { return Status::Running };
         match stored {
             Ok(_) => holders.agree(node),
@@ -491,6 +511,8 @@ impl Read {
         let needed = self.level.needed;
         let result = match self.respond.is_none() || holders.agreed().count() >= usize::from(needed.size()) {
             true => Ok(std::mem::take(state).into()),
+            // The proposer may still find a majority among all owners.
+            false if self.level.is_confirmed() => return self.propose(step),
             false => Err(quorum_error(step.shared, Verb::Read, needed, holders.agreed(), holders.failures(), false)),
         };
         self.finish(result)

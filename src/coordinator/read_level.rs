@@ -3,16 +3,13 @@
 use std::time::Duration;
 
 use dynamomini_gossip::members::peer::PeerState;
-use dynamomini_handles::NodeHandles;
 use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::{NamespacePolicy, NodeId, PartitionId};
 use dynamomini_placement::quorum::Quorum;
 use dynamomini_placement::ring::Ring;
-use dynamomini_placement::view::ClusterView;
 use dynamomini_replica::locator::Owners;
 use dynamomini_replica::read_gate::ReadScope;
 
-use crate::consensus;
 use crate::quorum::{Candidates, Role};
 use crate::shared::Shared;
 
@@ -27,8 +24,11 @@ pub struct ReadLevel {
 /// The guarantee of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadMode {
-    /// Returns the merged state of the replicas, and repairs them in the background.
+    /// Returns the merged state of R owners, and repairs them in the background.
     Plain,
+    /// Like `Plain`, but fallback nodes take the place of owners that do not respond, and any number of responses is
+    /// enough. Only readers that merge siblings use this mode.
+    Sloppy,
     /// Repairs the stale replicas before returning the merged state. Strict reads use this mode if they cannot use
     /// consensus.
     Repairing,
@@ -41,25 +41,21 @@ pub enum ReadMode {
 }
 
 impl ReadLevel {
-    /// Returns a linearizable level if the quorum and the state of the owners allow one.
-    pub fn strongest(
-        base: &NodeHandles,
-        view: &ClusterView,
-        policy: &NamespacePolicy,
-        owners: Owners<'_>,
-        needed: Quorum,
-        is_strict: bool,
-    ) -> Self {
-        let has_majority = || consensus::has_majority(base, owners, consensus::majority(view, policy, owners));
-        let is_linearizable =
-            needed.size() > policy.n / 2 && !needed.is_local() && (is_strict || !policy.sloppy || has_majority());
-        let mode = match is_linearizable {
+    /// Returns the strongest level that the quorum allows. It is linearizable if the quorum is a majority of all owners.
+    pub fn strongest(policy: &NamespacePolicy, owners: Owners<'_>, needed: Quorum, is_strict: bool) -> Self {
+        let is_majority = needed.size() > policy.n / 2 && !needed.is_local();
+        let mode = match is_majority {
             true if owners.other.is_empty() && !needed.is_per_site() => ReadMode::Linearizable,
             true => ReadMode::Joint,
             false if is_strict => ReadMode::Repairing,
             false => ReadMode::Plain,
         };
         Self { needed, mode }
+    }
+
+    /// Checks whether consensus orders the read.
+    pub(crate) fn is_linearizable(self) -> bool {
+        matches!(self.mode, ReadMode::Linearizable | ReadMode::Joint)
     }
 
     /// Checks whether replicas must confirm their records.
@@ -72,7 +68,6 @@ impl ReadLevel {
 #[derive(Clone, Copy)]
 pub(crate) struct Replicas<'a> {
     pub(crate) ring: &'a Ring,
-    pub(crate) policy: &'a NamespacePolicy,
     pub(crate) partition: PartitionId,
 }
 
@@ -82,7 +77,7 @@ impl<'a> Replicas<'a> {
     }
 
     /// Returns the nodes to query in order of preference: this node, nearby owners, recently unresponsive owners,
-    /// fallback nodes, and owners that are down. Also returns the longest round-trip time among the first
+    /// the fallback nodes of a sloppy read, and owners that are down. Also returns the longest round-trip time among the first
     /// `level.needed` owners.
     pub(crate) fn candidates(self, shared: &Shared, key: &[u8], level: ReadLevel) -> (Candidates, Duration) {
         let (up, down) = shared.rank_replicas(level.needed.eligible(self.owners()), ReadScope::Key(key));
@@ -90,26 +85,27 @@ impl<'a> Replicas<'a> {
         let rtt = first.filter_map(|((.., rtt), _)| *rtt).max().unwrap_or_default();
         let mut candidates: Candidates = up.into_iter().map(|(_, node)| (node, Role::Owner)).collect();
 
-        // Client sessions use a strict read of all N replicas to prove that none of the owners holds a particular
-        // version. Fallback nodes must therefore not count towards its quorum.
-        let needs_owners =
-            level.is_confirmed() || level.mode == ReadMode::Repairing && level.needed.size() == self.policy.n;
-        if self.policy.sloppy && !needs_owners && !down.is_empty() {
-            // An owner that is catching up still accepts writes, so no fallback node holds data for it.
-            // Fallback nodes stand in only for the owners in their own site.
-            let view = shared.view();
-            let is_missing = |node: &&NodeId| {
-                **node != shared.id
-                    && shared.peer(**node).storage() != StorageHealth::CatchingUp
-                    && !view.is_remote(**node)
-            };
-            let missing_owners = down.iter().filter(is_missing).count();
-            let is_usable =
-                |node: &NodeId| shared.peer(*node).state() == PeerState::Responsive && !view.is_remote(*node);
+        if level.mode != ReadMode::Sloppy {
+            candidates.extend(down.into_iter().map(|node| (node, Role::DownOwner)));
+            return (candidates, rtt);
+        }
+
+        // Fallback nodes stand in only for the owners in their own site. An owner that is catching up still accepts
+        // writes, so no fallback node holds data for it.
+        let view = shared.view();
+        let is_usable = |node: &NodeId| shared.peer(*node).state() == PeerState::Responsive && !view.is_remote(*node);
+        let is_missing = |node: &&NodeId| {
+            !view.is_remote(**node) && (!is_usable(node) || shared.peer(**node).storage() == StorageHealth::Down)
+        };
+        let missing_owners = self.owners().iter().filter(is_missing).count();
+        if missing_owners > 0 {
             let fallbacks = self.ring.fallback_nodes(self.partition).into_iter().filter(is_usable);
             candidates.extend(fallbacks.take(missing_owners).map(|node| (node, Role::Fallback)));
         }
-        candidates.extend(down.into_iter().map(|node| (node, Role::DownOwner)));
+        // The read waits for an owner that seems to be down only if it has nobody else to ask.
+        if candidates.is_empty() {
+            candidates.extend(down.into_iter().map(|node| (node, Role::DownOwner)));
+        }
         (candidates, rtt)
     }
 }

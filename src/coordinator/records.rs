@@ -129,13 +129,12 @@ pub fn read<'a>(
         let view = coordinator.view();
         let level = ReadLevel { needed: backup_quorum(&view, &namespace, r)?, mode: ReadMode::Plain };
         let ring = ring(&view, &namespace)?;
-        let policy = policy(&view, &namespace)?;
         let keyspace = keyspace(&view, &namespace)?;
 
         let read_one = async |key: &Blob| {
             rpc::check_key(key)?;
             let storage_key = coordinator.locator.locate(keyspace, key).storage_key;
-            let state = Box::pin(get::read(coordinator, ring, policy, &storage_key, level, scope)).await?;
+            let state = Box::pin(get::read(coordinator, ring, &storage_key, level, scope)).await?;
             Ok::<_, ServeError>(to_fetched(&coordinator.locator, &namespace, key, &state, false))
         };
 

@@ -14,7 +14,7 @@ use dynamomini_model::version::Context;
 use dynamomini_replica::stats::Stage;
 use dynamomini_replica::{Mint, MintProgress, MintReply, MintResult, Minted, stopped_midway};
 use dynamomini_wire::error::ServeError;
-use dynamomini_wire::rpc::{KeyContext, PutAck, PutItem, Reply};
+use dynamomini_wire::rpc::{KeyContext, PutAck, PutItem, Reply, Verb};
 use tokio::time::Instant;
 use tracing::Span;
 
@@ -23,7 +23,7 @@ use crate::failover::Attempts;
 use crate::forward::{Failover, Forward, Forwarding};
 use crate::key_write::KeyWrite;
 use crate::machine::{Deferred, Event, StateMachine, Status, Step};
-use crate::{limits, overwrite, peer_read};
+use crate::{check_owners_are_up, limits, overwrite, peer_read};
 
 /// The state of one write.
 pub(crate) struct QuorumWrite {
@@ -54,7 +54,7 @@ struct Replicating {
     synced: Option<Result<(), ServeError>>,
     acks: Option<Result<u8, ServeError>>,
     missed: Option<Context>,
-    /// Whether this is the second write of an overwrite. Any version that appears later stays as a sibling.
+    /// Whether this is the second write of an overwrite. It is not written a third time.
     is_rewrite: bool,
 }
 
@@ -128,6 +128,9 @@ impl QuorumWrite {
     fn route(&mut self, has_waited: bool, step: &mut Step<'_>) -> Result<Option<PutAck>, ServeError> {
         let (write, shared) = (&self.write, step.shared);
         let (request, deadline) = (&write.request, write.request.scope.deadline);
+        if !write.is_sloppy {
+            check_owners_are_up(shared, Verb::Write, write.owners().read, write.needed()[0])?;
+        }
         let is_owner = write.coordinators().contains(&shared.id);
         let is_fallback = !is_owner && write.must_act_as_fallback();
         if (is_owner || is_fallback) && !has_waited && shared.replica.gate().is_startup_check_pending() {

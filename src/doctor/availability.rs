@@ -77,8 +77,6 @@ pub struct Levels<'a> {
     pub ring: &'a Ring,
     /// The owners that a read and a write need together.
     pub quorum: Quorum,
-    /// The members that may take each other's place in a sloppy quorum. Empty if the namespace has strict quorums.
-    substitutes: BTreeSet<NodeId>,
 }
 
 impl<'a> Levels<'a> {
@@ -86,24 +84,13 @@ impl<'a> Levels<'a> {
         let (ring, policy) = view.ring_of(namespace).zip(view.policy(namespace))?;
         // A quorum above N was already rejected when the view was built.
         let quorum = |level| Quorum::of_level(ring, level, site).ok();
-        let members = view.members().iter().filter(|_| policy.sloppy);
-        let local = members.filter(|(_, member)| site.is_none_or(|site| member.zone.site() == *site));
-        let substitutes = local.map(|(node, _)| *node).collect();
-        Some(Self { ring, quorum: quorum(policy.r)?.and(quorum(policy.w)?), substitutes })
+        Some(Self { ring, quorum: quorum(policy.r)?.and(quorum(policy.w)?) })
     }
 
     /// Checks whether a partition can be read and written with the nodes for which `is_up` returns true.
     pub fn are_met(&self, partition: PartitionId, is_up: impl Fn(&NodeId) -> bool) -> bool {
         let owners = self.ring.preference_list(partition);
-        let is_met_with_fallbacks = || {
-            let fallbacks = self.ring.fallback_nodes(partition).into_iter();
-            let fallbacks = fallbacks.filter(|node| is_up(node) && self.substitutes.contains(node)).count();
-            let coverable = owners.iter().filter(|owner| !is_up(owner) && self.substitutes.contains(owner));
-            let covered: Vec<&NodeId> = coverable.take(fallbacks).collect();
-            self.quorum.is_met(owners, |owner| is_up(owner) || covered.contains(&owner))
-        };
-        owners.len() >= usize::from(self.quorum.size())
-            && (self.quorum.is_met(owners, &is_up) || !self.substitutes.is_empty() && is_met_with_fallbacks())
+        owners.len() >= usize::from(self.quorum.size()) && self.quorum.is_met(owners, is_up)
     }
 
     /// Checks whether every partition can be read and written without the `unavailable` nodes.
@@ -192,8 +179,8 @@ pub(super) fn no_quorum(availability: &[Availability], unavailable: &BTreeSet<No
         nodes: unavailable.iter().cloned().collect(),
         summary: format!("{at_most}{} of {} partitions have no quorum", worst.no_quorum(), worst.partitions()),
         evidence: format!(
-            "{} {} unavailable, so conditional writes, strict reads and commands such as `INCR` fail for \
-             {at_most}{}% of the keys in {} {}; other requests for those keys may fail or return stale values",
+            "{} {} unavailable, so reads, overwrites and Redis commands at `quorum` fail for {at_most}{}% of the keys \
+             in {} {}",
             names(unavailable),
             verb(unavailable.len(), "is", "are"),
             (100 * worst.no_quorum()).div_ceil(worst.partitions()),

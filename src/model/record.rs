@@ -20,7 +20,9 @@ use smallvec::SmallVec;
 use crate::hash::ClusterHash;
 use crate::internal_key::InternalKey;
 use crate::types::Namespace;
-use crate::version::{Actor, Ballot, Context, Dot, Entries, RequestId, Siblings, Stamp, Version, Versions};
+use crate::version::{
+    Actor, Ballot, Context, Dot, Entries, RequestId, Siblings, Stamp, Version, Versions, is_overwrite_mark,
+};
 use crate::{collection, internal_key, keyspace};
 
 const FORMAT: u8 = 1;
@@ -330,7 +332,7 @@ impl Lifetime {
     }
 }
 
-/// Reads the lifetime from a record or from its header alone. It allocates nothing and does not verify the checksum.
+/// Reads the lifetime from a record or from its header alone. It does not verify the checksum.
 pub fn lifetime(record: &[u8]) -> Option<Lifetime> {
     read_lifetime(record).map(|(lifetime, _)| lifetime)
 }
@@ -371,7 +373,7 @@ fn read_lifetime(record: &[u8]) -> Option<(Lifetime, usize)> {
     outline(record).map(|outline| (outline.lifetime, outline.header_bytes))
 }
 
-/// The properties of a record that can be read from its header without an allocation.
+/// The properties of a record that can be read from its header, normally without an allocation.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy)]
 pub struct Outline {
@@ -396,10 +398,15 @@ pub fn outline(record: &[u8]) -> Option<Outline> {
     skip_varints(&mut rest, entries.saturating_mul(3))?;
 
     let mut lifetime = Lifetime::default();
+    let mut may_have_overwritten = false;
     let versions = take::<usize>(&mut rest)?;
     for _ in 0..versions {
         // A sequence is encoded as its length followed by its elements.
         let version = take::<VersionHeader<usize>>(&mut rest)?;
+        if versions > 1 && version.supersedes > 0 {
+            let mut supersedes = rest;
+            may_have_overwritten |= is_overwrite_mark(take(&mut supersedes)?, version.request);
+        }
         // A request ID consists of a client and a sequence number.
         skip_varints(&mut rest, version.supersedes.saturating_mul(2))?;
 
@@ -416,7 +423,18 @@ pub fn outline(record: &[u8]) -> Option<Outline> {
             lifetime.value_bytes = lifetime.value_bytes.saturating_add(usize::try_from(length).ok()?);
         }
     }
-    Some(Outline { lifetime, header_bytes: record.len() - rest.len(), versions })
+    let header_bytes = record.len() - rest.len();
+
+    // A value that has lost to a concurrent overwrite does not keep its key alive. Few records have one.
+    if may_have_overwritten {
+        let state = decode_header(&Bytes::copy_from_slice(&record[..header_bytes])).ok()?;
+        let has_value = |version: &&Version| version.value.is_some() || version.expires_at.is_some();
+        let expiries = state.not_overwritten().filter(has_value).map(|version| version.expires_at.unwrap_or(u64::MAX));
+        let expires_at = expiries.max().unwrap_or(0);
+        lifetime.live_until = lifetime.live_until.min(expires_at);
+        lifetime.dead_at = lifetime.written_at.max(expires_at);
+    }
+    Some(Outline { lifetime, header_bytes, versions })
 }
 
 /// Verifies the format and the checksum without decoding the record.

@@ -459,6 +459,9 @@ impl Planner<'_, '_> {
             PutOutcome::Repeated(dot) => (dot, false),
         };
 
+        if is_new && mint.replaces_all {
+            state.mark_overwrite(dot, is_late.then_some(until));
+        }
         if is_new {
             self.context.floor.record_assigned(dot.counter);
             self.context.send_times.record(request, mint.cutoff.until_ms.min(self.context.wall_ms));

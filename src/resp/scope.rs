@@ -313,7 +313,14 @@ impl CommandScope {
         let mut headers_only = part != KeyPart::Value;
         loop {
             let version = local.view().version();
-            let request = GetRequest { namespace: namespace.clone(), keys: keys.to_vec(), r, strict, headers_only };
+            let request = GetRequest {
+                namespace: namespace.clone(),
+                keys: keys.to_vec(),
+                r,
+                strict,
+                sloppy: false,
+                headers_only,
+            };
             let outcomes = local.get(principal, request, self.deadline).await;
             if headers_only && part == KeyPart::Type && outcomes.iter().flatten().flatten().any(has_unknown_type) {
                 headers_only = false;

@@ -172,7 +172,7 @@ pub struct Submission {
     pub replicas: u8,
     /// The sites in which a majority of the owners must take part, in addition to a majority of all owners.
     pub sites: SiteMajorities,
-    /// Whether fallback nodes may store the result for owners that are down. They never count towards the majority.
+    /// Whether fallback nodes may store the result for owners that are down. They never count towards a quorum.
     pub sloppy: bool,
     /// The time since the client first sent the request.
     pub age_ms: u64,

@@ -18,7 +18,8 @@ pub struct PutRequest {
     pub items: Vec<PutItem>,
     /// The number of replicas that must store each write before it is acknowledged. Defaults to the namespace's W.
     pub w: Option<Consistency>,
-    /// Whether fallback nodes may count towards W. Defaults to the namespace's setting.
+    /// Whether fallback nodes may store the writes for owners that are down. They count towards W only for writes that
+    /// keep siblings. Defaults to the namespace's setting.
     pub sloppy: Option<bool>,
     /// Set if the client has sent these writes before and does not know their outcome.
     pub retry: bool,
@@ -134,9 +135,13 @@ pub struct GetRequest {
     pub keys: Vec<Blob>,
     /// The number of replicas that must respond. Defaults to the namespace's R.
     pub r: Option<Consistency>,
-    /// Whether the read is strict: R replicas must hold the result before it is returned, so stale replicas are
-    /// repaired first.
+    /// Whether R replicas must hold the result before it is returned, even if R is below a majority. A read of a majority
+    /// always ensures that.
     pub strict: bool,
+    /// Whether the reader merges siblings. If no majority of the owners responds, it then accepts what the reachable
+    /// owners and fallback nodes hold.
+    #[serde(skip)]
+    pub sloppy: bool,
     /// Whether large values may be [cut short](SiblingInfo::omitted_bytes). Only a node's own listeners can set this.
     #[serde(skip)]
     pub headers_only: bool,

@@ -192,6 +192,14 @@ impl ServeError {
         }
     }
 
+    /// Returns the owners that are down, if they are the reason why the request was not attempted.
+    pub fn down_owners(&self) -> Vec<&NodeName> {
+        match self {
+            Self::Quorum(quorum) => quorum.nodes_with(ErrorCode::OwnerDown).collect(),
+            _ => Vec::new(),
+        }
+    }
+
     /// Checks whether a full store is among the reasons for this error.
     pub fn has_full_owner(&self) -> bool {
         match self {
@@ -276,9 +284,11 @@ impl ServeError {
         let Self::Coded(coded) = self else { return self };
         match coded.code {
             _ if coded.may_have_applied => Self::Uncertain(coded.message),
-            ErrorCode::StoreFull | ErrorCode::RecoveryDelayed | ErrorCode::Loading | ErrorCode::OldLayout => {
-                Self::Unavailable(coded.message)
-            }
+            ErrorCode::StoreFull
+            | ErrorCode::RecoveryDelayed
+            | ErrorCode::Loading
+            | ErrorCode::OldLayout
+            | ErrorCode::OwnerDown => Self::Unavailable(coded.message),
             ErrorCode::OverQuota | ErrorCode::TransactionTooLarge => Self::Limit(coded.message),
             ErrorCode::RateLimited { .. } => Self::Overloaded(coded.message),
         }

@@ -28,6 +28,9 @@ pub enum ErrorCode {
     },
     /// A replica has rejected a request, because it has a newer layout than the sender.
     OldLayout,
+    /// Gossip reports so many owners as down that the request was not attempted. Only the nodes in a quorum failure have
+    /// this code.
+    OwnerDown,
 }
 
 impl ErrorCode {

@@ -567,6 +567,7 @@ mod tests {
             keys: Vec::new(),
             r: None,
             strict: false,
+            sloppy: false,
             headers_only: false,
         };
         assert_eq!(hex(&ExamineRequest::Explain(ExplainableRequest::Get(get))), "03000764656661756c74000000");

@@ -63,6 +63,7 @@ const KEY_REDIS_ARGUMENTS: u16 = 54;
 const DETAILS_CLIENT_CERTIFICATES: u16 = 55;
 const BUNDLE_TERM: u16 = 56;
 const ACCEPT_DELTA: u16 = 57;
+const GET_SLOPPY: u16 = 70;
 
 /// An optional field with a value other than its default.
 #[derive(Debug, Serialize, Deserialize)]
@@ -162,6 +163,7 @@ impl Message for Traced {
                 fields.field(BUNDLE_OUTPUT_MAX, 0, &mut bundle.output_max)?;
                 fields.field(BUNDLE_TERM, 0, &mut bundle.term)
             }
+            Request::Get(get) => fields.field(GET_SLOPPY, 0, &mut get.sloppy),
             Request::FetchLivePage(page) => fields.field(PAGE_KEYS_ONLY, 0, &mut page.keys_only),
             Request::Pubsub(PubsubRequest::Poll { wants_items, .. }) => fields.field(POLL_WANTS_ITEMS, 0, wants_items),
             Request::Accept(items) => items.iter_mut().enumerate().try_for_each(|(item, (_, accept))| {

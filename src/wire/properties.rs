@@ -109,6 +109,7 @@ impl Request {
             Self::Set(put) | Self::Until(ExpiringPutRequest { put, .. }) => {
                 (2, RequestKind::Put, OwnershipChanges, Granted, put.items.len().max(1))
             }
+            Self::Get(get) if get.sloppy => (4, RequestKind::Get, OwnershipChanges, Granted, get.keys.len()),
             Self::Get(get) => (1, RequestKind::Get, OwnershipChanges, Granted, get.keys.len()),
             Self::DirectGet(_) => (3, RequestKind::Get, OwnershipChanges, Granted, 1),
             Self::Duplicates(_) => (4, RequestKind::Get, OwnershipChanges, Granted, 1),

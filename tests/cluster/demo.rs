@@ -75,7 +75,7 @@ async fn shows_every_step(storage: &str) {
     let all = |name: &str| events.iter().filter(|event| event["event"] == name).collect::<Vec<_>>();
     let mut names: Vec<&str> = events.iter().map(|event| event["event"].as_str().unwrap()).collect();
     names.dedup();
-    let expected = "step ready step owners written keys step partition detected step written hint \
+    let expected = "step ready step owners written keys step partition detected step written hint step refused \
         step healed delivered converged step sibling written merged step wiped compared refilled done";
     assert_eq!(names.join(" "), expected);
     assert_eq!(all("ready")[0]["storage"], storage);

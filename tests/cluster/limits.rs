@@ -35,7 +35,14 @@ fn put(items: Vec<PutItem>) -> Request {
 }
 
 fn get(keys: Vec<Blob>) -> Request {
-    Request::Get(GetRequest { namespace: Namespace::default(), keys, r: None, strict: false, headers_only: false })
+    Request::Get(GetRequest {
+        namespace: Namespace::default(),
+        keys,
+        r: None,
+        strict: false,
+        sloppy: false,
+        headers_only: false,
+    })
 }
 
 /// Returns the first error in a reply.

@@ -43,7 +43,6 @@ fn options(timeout: Duration) -> Options {
     // clients would soon be waiting.
     Options {
         hot_keys: 5,
-        plain: true,
         expiry: true,
         transactions: true,
         scripts: true,
@@ -294,7 +293,7 @@ async fn check_cluster(test: &str, nodes: usize, storage: &str, setting: &str) {
     faults.extend(on_redis.then_some(Fault::PauseStorage));
 
     let arguments = format!(
-        "--nodes {nodes} --storage {storage} -- --set cluster.partitions=64 --set namespaces.default.sloppy=false \
+        "--nodes {nodes} --storage {storage} -- --set cluster.partitions=64 \
          --set {setting}"
     );
     let mut cluster = Cluster::start(&arguments.split(' ').collect::<Vec<_>>()).await;

@@ -139,6 +139,7 @@ impl ReleasedClient {
             keys: vec![key.clone()],
             r: None,
             strict: false,
+            sloppy: false,
             headers_only: false,
         };
         let blind = KeyContext::default();

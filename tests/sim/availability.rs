@@ -148,6 +148,7 @@ fn request_from_non_member_gets_retryable_error() {
             keys,
             r: None,
             strict: false,
+            sloppy: false,
             headers_only: false,
         });
         let Reply::Error(error) = cluster.request_as("node/gone", 1, request).await.unwrap() else {

@@ -59,6 +59,7 @@ mod overload;
 mod overview;
 mod overwrite;
 mod ownership;
+mod partitions;
 mod pubsub;
 mod quorum;
 mod quotas;

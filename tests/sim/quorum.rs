@@ -47,8 +47,8 @@ async fn holders_after_read(simulation: Simulation, strict: bool) -> (usize, usi
 }
 
 #[test]
-fn strict_read_repairs_before_it_returns() {
-    let (strict, _) = simulate(1, 0.0, |simulation| holders_after_read(simulation, true));
-    let (immediately, afterwards) = simulate(1, 0.0, |simulation| holders_after_read(simulation, false));
-    assert!(strict == 3 && immediately == 1 && afterwards > 1, "{strict} {immediately} {afterwards}");
+fn read_of_a_majority_repairs_before_it_returns() {
+    for strict in [false, true] {
+        assert_eq!(simulate(1, 0.0, move |simulation| holders_after_read(simulation, strict)), (3, 3));
+    }
 }

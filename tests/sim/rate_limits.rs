@@ -130,6 +130,7 @@ fn batches_and_responses_are_charged() {
             keys: vec![Blob::copy(b"k")],
             r: None,
             strict: false,
+            sloppy: false,
             headers_only: false,
         };
         let reply = cluster.request_as("admin/c1", 1, Request::Get(get)).await.unwrap();

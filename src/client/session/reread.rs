@@ -51,7 +51,8 @@ pub(super) async fn reread(
     let needs_one_replica = policy.is_some_and(|policy| r.unwrap_or(policy.r).needed(policy.n) == Ok(1));
     let last_wins = policy.is_some_and(|policy| policy.conflict == ConflictPolicy::LastWriteWins);
 
-    let gets = |r| Gets { namespace: client.namespace.clone(), r: Some(r), strict: false };
+    let gets =
+        |r| Gets { namespace: client.namespace.clone(), r: Some(r), strict: false, sloppy: client.has_sloppy_reads };
     let read = |owner, r| read_from(client, key, owner, gets(r), deadline);
     let (owners, started) = (owners(client, key), Instant::now());
     let mut pending: FuturesUnordered<_> = match &owners[..] {

@@ -35,8 +35,9 @@ impl<C: Codec> Typed<C> {
     /// [mergeable](Self::mergeable) or have a [resolver](Self::with_resolver). `change` runs once. If the write has to be
     /// repeated, its value is merged with the values that were written in the meantime.
     ///
-    /// With sloppy quorums, updates continue on both sides of a network partition. A namespace that is atomic or
-    /// `last-write-wins` keeps no siblings, so there the write is conditional, and needs a majority of the key's owners.
+    /// Updates continue on both sides of a network partition, wherever W nodes are reachable, even if none of them owns the
+    /// key. `change` may then see an old value, or the default value. A namespace that is atomic or `last-write-wins` keeps
+    /// no siblings, so there the write is conditional, and needs a majority of the key's owners.
     ///
     /// # Errors
     /// As [`Self::get`] and [`Self::set`], or [`TypedError::Contended`].

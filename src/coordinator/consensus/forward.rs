@@ -6,7 +6,6 @@
 use bytes::Bytes;
 use dynamomini_common::env::millis;
 use dynamomini_common::limits;
-use dynamomini_gossip::members::peer::PeerState;
 use dynamomini_gossip::members::peers::{CallOptions, unexpected};
 use dynamomini_model::record;
 use dynamomini_model::types::NodeId;
@@ -28,8 +27,7 @@ use crate::failover::Attempts;
 use crate::forward::{Failover, Forward, Forwarding};
 use crate::key_queue::{Key, Pending};
 use crate::machine::{Deferred, Event, StateMachine, Status, Step};
-use crate::quorum::ReplicaFailure;
-use crate::{policy, quorum_error, recreated};
+use crate::{check_owners_are_up, policy, recreated};
 
 /// The size above which no further command joins a forwarded batch.
 const BATCH_BYTES_MAX: usize = limits::LANE_FRAME_MAX / 2;
@@ -129,20 +127,8 @@ impl Forwarder {
         let Pending { trace, deadline, .. } = self.operations[0];
 
         // An owner that has just started would only find out after its startup check that the others are down.
-        let is_up = |owner: &NodeId| shared.peer(*owner).state() != PeerState::Down;
-        if !needed.is_met(owners.read, is_up) {
-            let verb = if *self.operations[0].operation() == Operation::Read { Verb::Read } else { Verb::Write };
-            let (up, down): (Vec<NodeId>, Vec<NodeId>) = owners.read.iter().copied().partition(is_up);
-            let failure = |node| ReplicaFailure { node, reason: "is down".into(), maybe_applied: false };
-            return Err(quorum_error(
-                shared,
-                verb,
-                needed,
-                up,
-                &down.into_iter().map(failure).collect::<Vec<_>>(),
-                false,
-            ));
-        }
+        let verb = if *self.operations[0].operation() == Operation::Read { Verb::Read } else { Verb::Write };
+        check_owners_are_up(shared, verb, owners.read, needed)?;
 
         let failover = match self.operations[0].operation() {
             Operation::Read => Failover::Repeat,

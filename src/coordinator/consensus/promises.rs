@@ -108,7 +108,7 @@ impl Promises {
         // Even with enough promises, it can be worth waiting for one more. The extra promise may prove that the merged
         // record is already chosen, which saves a round. It may also prove that a request was not applied, which avoids
         // reporting an unknown outcome.
-        let verdict = round.verdict(&self.tally, round.owners_needed());
+        let verdict = round.verdict(&self.tally, round.needed);
         if verdict == Verdict::Met && self.tally.is_waiting() && !is_timeout {
             if !self.history_covers(round, self.age + step.since(self.started)) {
                 round.start_grace_period(step);
@@ -119,8 +119,7 @@ impl Promises {
                 return Ok(false);
             }
         }
-        let passed =
-            round.has_passed(&self.tally, round.owners_needed(), is_timeout || verdict == Verdict::Unreachable, step);
+        let passed = round.has_passed(&self.tally, round.needed, is_timeout || verdict == Verdict::Unreachable, step);
         if !matches!(passed, Ok(false)) {
             step.shared.record_stage(&round.scope.stages, stats::Stage::PutReserve, step.since(self.started));
         }

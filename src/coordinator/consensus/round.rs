@@ -41,7 +41,9 @@ use crate::machine::Step;
 use crate::quorum::{ReplicaFailure, Tally, Verdict};
 use crate::relay::SiteDelivery;
 use crate::scope::{OwnedScope, StageTimings};
-use crate::{failures_at_deadline, has_quorums, joint_quorums, limits, policy, quorum_error, relay};
+use crate::{
+    check_owners_are_up, failures_at_deadline, has_quorums, joint_quorums, limits, policy, quorum_error, relay,
+};
 
 /// The reason why a phase failed.
 #[derive(Debug)]
@@ -69,7 +71,7 @@ pub(super) struct Round {
     pub(super) majority: [Quorum; 2],
     /// The replicas that must hold the result, at least a majority.
     pub(super) needed: [Quorum; 2],
-    /// Whether fallback nodes may store the result for owners that are down.
+    /// Whether fallback nodes may store the result for owners that are down. They never count towards `needed`.
     pub(super) sloppy: bool,
     /// Whether a small proposal goes to each owner in another site directly.
     avoids_relays: bool,
@@ -238,19 +240,12 @@ impl Round {
         tally.verdict(|counts| has_quorums(owners, quorum, |node| counts(*node)))
     }
 
-    /// Returns the owners that must respond. If the quorum is sloppy, a majority of the owners is enough,
-    /// because fallback nodes may supply any further acknowledgements.
-    pub(super) fn owners_needed(&self) -> [Quorum; 2] {
-        if self.sloppy { self.majority } else { self.needed }
-    }
-
     /// Fails if the round cannot succeed with the owners that are known to be up. Nothing is sent in that case.
     pub(super) fn check_reachable(&self, step: &Step<'_>) -> Result<(), ServeError> {
-        if self.absent.is_empty()
-            || self.has_quorum(self.owners_needed(), |node| self.voters().any(|voter| voter == node))
-        {
+        if self.absent.is_empty() || self.has_quorum(self.needed, |node| self.voters().any(|voter| voter == node)) {
             return Ok(());
         }
+        check_owners_are_up(step.shared, self.verb, self.owners().read, self.needed[0])?;
         Err(quorum_error(step.shared, self.verb, self.needed[0], self.voters(), self.new_tally().failures(), false))
     }
 
@@ -318,7 +313,7 @@ impl Round {
         if tally.has_disagreement() {
             return Err(Failure::Conflict);
         }
-        let (needed, failures) = (self.owners_needed()[0], failures_at_deadline(tally, false));
+        let (needed, failures) = (self.needed[0], failures_at_deadline(tally, false));
         Err(quorum_error(step.shared, self.verb, needed, tally.agreed(), &failures, false).into())
     }
 

@@ -102,6 +102,12 @@ impl PutQuorum {
         self.step()
     }
 
+    /// Records that a fallback node has stored the write, but does not count towards the quorum.
+    pub fn ack_copy(&mut self, node: NodeId) -> PutStep {
+        self.tally.disagree(node);
+        self.step()
+    }
+
     /// Records a failure or timeout. `maybe_applied` indicates that the replica may have applied the write anyway.
     /// Returns the next step. If a fallback node is available, also returns the instruction to send the record to that
     /// node. See [`PutQuorum::start`] for `fallbacks`.

@@ -461,6 +461,7 @@ pub struct NamespacePolicy {
     /// The TTL of writes that do not set their own.
     pub ttl: Option<Duration>,
     /// Whether a healthy node that is not an owner of the key may act as a fallback node for an unresponsive owner.
+    /// It counts towards a quorum only for writes that keep siblings, and for reads that merge them.
     pub sloppy: bool,
 }
 

@@ -11,6 +11,7 @@ mod atomic;
 mod context;
 mod dot;
 mod hlc;
+mod overwrite;
 mod register;
 pub mod request_ids;
 mod restored;
@@ -23,6 +24,8 @@ pub(super) use context::Entries;
 pub use context::{Causality, Context};
 pub use dot::{Actor, Dot, RequestId};
 pub use hlc::{Clock, Stamp};
+#[cfg(feature = "server")]
+pub(super) use overwrite::is_overwrite_mark;
 pub use register::{Ballot, NewValue};
 #[cfg(feature = "server")]
 pub(super) use siblings::Versions;

@@ -85,7 +85,7 @@ pub struct NewValue {
 impl Version {
     /// Checks whether this version is a read-modify-write that must be ordered before its sibling `other`.
     ///
-    /// An overwrite at `local-quorum` or with a sloppy quorum bypasses consensus, so a read-modify-write can miss it.
+    /// An overwrite at `one` or `local-quorum` bypasses consensus, so a read-modify-write can miss it.
     /// If the two were ordered by their own timestamps, a later `EXPIRE` would bring back the value that the overwrite
     /// replaced. As in Gryff (Burke, Cheng and Lloyd, NSDI 2020), a read-modify-write is therefore ordered directly
     /// after the value that it read. Its `stamp` is still the time of the write, on which watches and garbage
@@ -97,7 +97,7 @@ impl Version {
         // A version that was already dead when the key was created agrees with what the creator has read. It may be a
         // record that only some owners have garbage collected so far.
         let since = Stamp(self.request.sequence & STAMP_MASK);
-        other.stamp >= since || self.request.sequence & CREATED != 0 && other.is_live(since.wall_ms())
+        other.order_stamp() >= since || self.request.sequence & CREATED != 0 && other.is_live(since.wall_ms())
     }
 
     fn is_read_modify_write(&self) -> bool {
@@ -139,7 +139,7 @@ impl Siblings {
         // later proposal, which is how the owners learn that the request was applied.
         let mut supersedes = Vec::with_capacity(limits::SUPERSEDED_MAX + requests.len());
         for version in self.versions().iter().rev() {
-            supersedes.extend_from_slice(&version.supersedes);
+            supersedes.extend_from_slice(version.listed_requests());
             supersedes.extend((!version.is_proposal()).then_some(version.request));
         }
         supersedes.extend_from_slice(&requests);
@@ -151,7 +151,7 @@ impl Siblings {
         } else {
             match self.winner() {
                 Some(read) if read.is_read_modify_write() => read.request.sequence,
-                Some(read) => READ_MODIFY_WRITE | read.stamp.0.min(STAMP_MASK),
+                Some(read) => READ_MODIFY_WRITE | read.order_stamp().0.min(STAMP_MASK),
                 None => READ_MODIFY_WRITE | CREATED | stamp.0.min(STAMP_MASK),
             }
         };
@@ -210,7 +210,8 @@ impl Siblings {
         context.limit(Actor::REGISTER, 0);
         context.add(dot);
 
-        let mut versions = self.versions().to_vec();
+        // An ordinary version does not hide the overwrites that have lost to the proposal.
+        let mut versions: Vec<Version> = self.not_overwritten().cloned().collect();
         if let Some(proposal) = versions.first_mut().filter(|version| version.is_proposal()) {
             // The ballot makes the request ID unique, so that a later import of the key is not mistaken for a duplicate
             // of this version.

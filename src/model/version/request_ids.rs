@@ -37,7 +37,12 @@ pub(super) fn add(ids: &mut Vec<RequestId>, id: RequestId) {
 
 /// Evicts IDs until the list is within the limit: the oldest unflagged ID if there is one, otherwise the oldest ID.
 pub fn trim(ids: &mut Vec<RequestId>) {
-    while ids.len() > limits::SUPERSEDED_MAX {
+    trim_to(ids, limits::SUPERSEDED_MAX);
+}
+
+/// Like [`trim`], with a lower limit.
+pub(super) fn trim_to(ids: &mut Vec<RequestId>, max: usize) {
+    while ids.len() > max {
         // Never evict the last ID. It may belong to the client's previous write, and a client that writes again without
         // reading first has no other way to identify the write that it replaces.
         let earlier = &ids[..ids.len() - 1];

@@ -28,7 +28,8 @@ pub struct Version {
     pub value: Option<Bytes>,
     /// The IDs of the requests that this version superseded, oldest first and at most [`limits::SUPERSEDED_MAX`]. They
     /// are used to recognize delayed duplicates of those requests (see [`request_ids`]). The list also contains this
-    /// version's own request ID, with the retry flag set, if the coordinator knew that the request was a retry.
+    /// version's own request ID, with the retry flag set, if the coordinator knew that the request was a retry. An
+    /// overwrite that bypassed consensus starts the list with a mark (see the module `version::overwrite`).
     pub supersedes: Vec<RequestId>,
 }
 
@@ -65,7 +66,8 @@ impl Version {
 
     /// Returns the requests that were certainly applied before this version.
     fn earlier_requests(&self) -> &[RequestId] {
-        &self.supersedes[..self.supersedes.len() - self.own_requests().len()]
+        let listed = self.listed_requests();
+        &listed[..listed.len().saturating_sub(self.own_requests().len())]
     }
 
     /// Returns the ID of the request that wrote the value. Unlike the `request` field, it does not change when
@@ -144,9 +146,10 @@ impl Siblings {
         Self { context, versions: Versions::new() }
     }
 
-    /// Returns whether every version was written before `wall_ms`, and is deleted or expired at that time.
+    /// Returns whether every version was written before `wall_ms`, and is deleted, overwritten or expired at that time.
     pub fn is_dead(&self, wall_ms: u64) -> bool {
-        self.versions.iter().all(|version| version.stamp.wall_ms() <= wall_ms && !version.is_live(wall_ms))
+        self.versions.iter().all(|version| version.stamp.wall_ms() <= wall_ms)
+            && self.not_overwritten().all(|version| !version.is_live(wall_ms))
     }
 
     /// Creates a state from untrusted parts. Returns `None` unless the versions are strictly sorted by dot and covered
@@ -188,6 +191,10 @@ impl Siblings {
         &self.versions
     }
 
+    pub(super) fn version_mut(&mut self, dot: Dot) -> Option<&mut Version> {
+        self.versions.iter_mut().find(|version| version.dot == dot)
+    }
+
     /// Returns whether the key was never written.
     pub fn is_empty(&self) -> bool {
         self.versions.is_empty() && self.context.is_empty()
@@ -195,7 +202,7 @@ impl Siblings {
 
     /// Returns the values that a reader sees: those that are neither deleted nor expired. A retried request may have
     /// produced several versions, called duplicates. Only one of them is returned, and none is returned if any of them
-    /// has been superseded.
+    /// has been superseded. Of concurrent overwrites, only the latest counts.
     pub fn live(&self, wall_ms: u64) -> impl Iterator<Item = &Version> {
         self.current().filter(move |version| version.is_live(wall_ms))
     }
@@ -218,7 +225,7 @@ impl Siblings {
             .versions
             .iter()
             .filter(|other| version.has_missed(other) && !self.is_replaced(other) && !self.is_restored(other));
-        missed.map(|other| Stamp(other.stamp.0.saturating_sub(1))).fold(version.stamp, Stamp::min)
+        missed.map(|other| Stamp(other.order_stamp().0.saturating_sub(1))).fold(version.order_stamp(), Stamp::min)
     }
 
     /// Returns whether the key looks absent only because a value has expired. A node with another clock may still see
@@ -233,7 +240,7 @@ impl Siblings {
             }
     }
 
-    /// Returns the versions whose requests are not superseded. If a retried request produced several versions, only the
+    /// Returns the versions that are neither superseded nor overwritten. If a retried request produced several, only the
     /// version that expires first is returned, so that a delayed duplicate does not extend the TTL.
     fn current(&self) -> impl Iterator<Item = &Version> {
         let rank = |version: &Version| (version.expires_at.unwrap_or(u64::MAX), version.dot);
@@ -243,11 +250,11 @@ impl Siblings {
                 .iter()
                 .any(|duplicate| duplicate.origin() == version.origin() && rank(duplicate) < rank(version))
         };
-        self.versions.iter().filter(move |version| !self.is_replaced(version) && is_first(version))
+        self.not_overwritten().filter(move |version| !self.is_replaced(version) && is_first(version))
     }
 
     /// Checks whether another version lists the request that wrote `version` as superseded.
-    fn is_replaced(&self, version: &Version) -> bool {
+    pub(super) fn is_replaced(&self, version: &Version) -> bool {
         self.versions.iter().any(|other| other.dot != version.dot && other.supersedes_request(version.origin()))
     }
 
@@ -567,7 +574,7 @@ fn request_ids_of(versions: &[&Version]) -> Vec<RequestId> {
     // For a consensus proposal, list only the request that wrote its value, so that a reader's context identifies
     // exactly the value that was read.
     let ordinary = versions.iter().filter(|version| !version.is_proposal());
-    let before = ordinary.flat_map(|version| version.supersedes.iter().copied());
+    let before = ordinary.flat_map(|version| version.listed_requests().iter().copied());
     let mut writes = Vec::with_capacity(limits::SUPERSEDED_MAX + 1);
     before.chain(versions.iter().map(|version| version.flagged_id())).for_each(|id| request_ids::add(&mut writes, id));
     writes

@@ -85,6 +85,7 @@ mod tests {
             keys: Vec::new(),
             r: None,
             strict: false,
+            sloppy: false,
             headers_only: false,
         };
         let wrapped = || {

@@ -71,9 +71,11 @@ impl RequestOutcome {
             Some(ServeError::Limit(_)) => Self::Limit,
             Some(error @ ServeError::Coded(coded)) => match coded.code {
                 _ if error.may_have_applied() => Self::Uncertain,
-                ErrorCode::StoreFull | ErrorCode::RecoveryDelayed | ErrorCode::Loading | ErrorCode::OldLayout => {
-                    Self::Unavailable
-                }
+                ErrorCode::StoreFull
+                | ErrorCode::RecoveryDelayed
+                | ErrorCode::Loading
+                | ErrorCode::OldLayout
+                | ErrorCode::OwnerDown => Self::Unavailable,
                 ErrorCode::OverQuota | ErrorCode::TransactionTooLarge => Self::Limit,
                 ErrorCode::RateLimited { .. } => Self::RateLimited,
             },

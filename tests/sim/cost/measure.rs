@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dynamomini::client::{Client, ClientError, GetOptions, OrMap, PutOptions, ScanOptions, WatchOptions};
-use dynamomini::types::Namespace;
+use dynamomini::client::{Client, ClientError, GetOptions, OrMap, PutOptions, ScanOptions, SetOptions, WatchOptions};
+use dynamomini::types::{Consistency, Namespace};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster;
@@ -140,6 +140,8 @@ async fn run_native(client: &Client, operation: &str) -> Result<(), ClientError>
     match operation {
         "get" => client.get("text").await.map(drop),
         "set" => client.set("text", "hello").await.map(drop),
+        "sloppy_get" => client.with_sloppy_reads().get("text").await.map(drop),
+        "set_at_one" => client.set_with("text", "hello", SetOptions::default().w(Consistency::One)).await.map(drop),
         "set_in_cache" => client.in_namespace(Namespace::new("other0").unwrap()).set("new", "1").await.map(drop),
         "put" => {
             let found = client.get("text").await?;

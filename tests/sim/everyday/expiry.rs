@@ -115,23 +115,21 @@ fn readers_of_expiring_key_do_not_compete() {
     });
 }
 
-/// A read that cannot delete the expired key fails in a strict namespace, and is served in a sloppy one.
+/// Another node may still return or renew a value that the owners have not deleted.
 #[test]
-fn undecided_expiry_needs_sloppy_quorums() {
-    for strict in [false, true] {
-        simulate(1, 0.0, move |simulation| async move {
-            let cluster = start(simulation, Setup { strict, ..three_nodes() }).await;
-            assert_eq!(call(&cluster, 1, "SET key old PX 100").await, Reply::ok());
-            sleep(millis(200)).await;
-            let stall = Some((millis(10_000), millis(10_000)));
-            (1..=3).for_each(|node| {
-                cluster.host(node).disk.set_faults(DiskFaults { slow: stall, ..DiskFaults::default() })
-            });
+fn read_fails_if_it_cannot_delete_an_expired_key() {
+    simulate(1, 0.0, move |simulation| async move {
+        let cluster = start(simulation, three_nodes()).await;
+        assert_eq!(call(&cluster, 1, "SET key old PX 100").await, Reply::ok());
+        sleep(millis(200)).await;
+        let stall = Some((millis(10_000), millis(10_000)));
+        for node in 1..=3 {
+            cluster.host(node).disk.set_faults(DiskFaults { slow: stall, ..DiskFaults::default() });
+        }
 
-            let reply = call(&cluster, 1, "GET key").await;
-            assert!(if strict { reply.is_error_with("TRYAGAIN") } else { reply == Reply::Nil }, "{reply}");
-        });
-    }
+        let reply = call(&cluster, 1, "GET key").await;
+        assert!(reply.is_error_with("TRYAGAIN"), "{reply}");
+    });
 }
 
 /// Until an expired record is stripped, a scan gets its header from the index, followed by the first bytes of its value.

@@ -147,7 +147,7 @@ fn grants_apply_to_each_command() {
 }
 
 #[test]
-fn plain_commands_keep_their_sloppy_quorum() {
+fn all_commands_need_a_majority() {
     simulate(1, 0.0, |simulation| async move {
         let mut cluster = start(simulation, nodes(5)).await;
         cluster.crash(4);
@@ -157,8 +157,14 @@ fn plain_commands_keep_their_sloppy_quorum() {
         let client = &mut cluster.listeners.connection(1);
         let mut keys_without_majority = 0;
         for key in 0..20 {
-            keys_without_majority += usize::from(client.call(&format!("INCR k{key}")).await.is_error());
-            assert_eq!(run(client, &format!("SET k{key} 1; SET k{key} 2; GET k{key}")).await, r#"OK OK "2""#);
+            let has_majority = !client.call(&format!("INCR k{key}")).await.is_error();
+            let replies = run(client, &format!("SET k{key} 1; SET k{key} 2; GET k{key}")).await;
+            if has_majority {
+                assert_eq!(replies, r#"OK OK "2""#);
+            } else {
+                assert_eq!(replies.matches("quorum not met").count(), 3, "{replies}");
+                keys_without_majority += 1;
+            }
         }
         assert!(keys_without_majority > 0);
     });

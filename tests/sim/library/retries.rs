@@ -68,8 +68,14 @@ async fn send_put(link: &Link, request: &Request) -> PutAck {
 
 async fn get(link: &Link, key: &str) -> KeyRead {
     let keys = vec![Blob::copy(key.as_bytes())];
-    let request =
-        Request::Get(GetRequest { namespace: namespace("default"), keys, r: None, strict: false, headers_only: false });
+    let request = Request::Get(GetRequest {
+        namespace: namespace("default"),
+        keys,
+        r: None,
+        strict: false,
+        sloppy: false,
+        headers_only: false,
+    });
     match request_on(link, &request).await {
         Reply::Get(mut outcomes) => outcomes.remove(0).unwrap(),
         other => panic!("{other:?}"),

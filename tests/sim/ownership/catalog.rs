@@ -76,8 +76,14 @@ async fn values(client: &Client) -> Vec<String> {
 /// Reads all keys through a node, on a new connection and from one replica, and returns the values.
 async fn read_through(cluster: &Cluster, number: usize, name: &Namespace) -> Result<Vec<String>, String> {
     let keys = (0..KEYS).map(|key| Blob::copy(format!("key{key}").as_bytes())).collect();
-    let get =
-        GetRequest { namespace: name.clone(), keys, r: Some(Consistency::One), strict: false, headers_only: false };
+    let get = GetRequest {
+        namespace: name.clone(),
+        keys,
+        r: Some(Consistency::One),
+        strict: false,
+        sloppy: false,
+        headers_only: false,
+    };
     match cluster.request_as("admin/reader", number, Request::Get(get)).await? {
         Reply::Get(outcomes) => {
             let found = outcomes.into_iter().collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;

@@ -28,7 +28,7 @@ const AMPLE_SPACE: usize = 1 << 40;
 pub(super) enum Fault {
     /// The node is cut off from all other nodes.
     Isolate,
-    /// The node's site is cut off from the other sites. Without sites, the node and one peer are cut off.
+    /// The node's site is cut off from the other sites. Without sites, the node and one or two peers are cut off.
     Partition,
     /// The link to one peer is cut in both directions.
     CutLink,
@@ -177,8 +177,6 @@ struct DataLoss {
 /// Injects faults into a cluster, and records them in a timeline.
 pub(super) struct Injector {
     plan: Plan,
-    /// The faults that the seed selects. A reduced plan skips the turns of those that it leaves out.
-    kinds: Vec<Fault>,
     active: Vec<Active>,
     /// A write is only guaranteed to survive if fewer than W nodes lose it. While this is set, no other node loses data.
     loss: Option<DataLoss>,
@@ -191,16 +189,15 @@ pub(super) struct Injector {
 
 impl Injector {
     pub(super) fn new(plan: &Plan, loses_node: bool) -> Self {
-        let kinds = Plan::new(plan.seed).faults.into_iter().collect();
         let (active, timeline) = (Vec::new(), Timeline::default());
-        Self { plan: plan.clone(), kinds, active, loss: None, loses_node, clock_offset_ms: 0, timeline }
+        Self { plan: plan.clone(), active, loss: None, loses_node, clock_offset_ms: 0, timeline }
     }
 
     /// Ends the faults that are due, and possibly begins another one. A lasting fault ends only with [`Self::heal`].
     pub(super) async fn step(&mut self, cluster: &mut Cluster, mut rng: StdRng, is_lasting: bool) {
         self.end_due_faults(cluster, cluster.simulation.elapsed()).await;
 
-        let Some(fault) = self.kinds.choose(&mut rng).copied() else { return };
+        let Some(fault) = self.plan.fault_kinds.choose(&mut rng).copied() else { return };
         let node = rng.random_range(1..=self.plan.nodes() + usize::from(self.plan.has(Feature::OwnershipChange)));
         let max_duration_ms = *[700, 700, 2_600, 2_600, 6_000].choose(&mut rng).unwrap();
         let duration = Duration::from_millis(rng.random_range(50..max_duration_ms));
@@ -355,7 +352,8 @@ impl Injector {
             Fault::Partition => {
                 let is_inside = |host: &usize| match self.plan.site_size() {
                     Some(_) => self.plan.site_of(*host) == self.plan.site_of(node),
-                    None => [node, peer].contains(host),
+                    // The smaller side of seven nodes can hold all owners of a key.
+                    None => [node, peer].contains(host) || self.plan.nodes() == 7 && *host == peer % 7 + 1,
                 };
                 let (inside, outside): (Vec<usize>, Vec<usize>) = (1..=NODES_MAX).partition(is_inside);
                 both(&inside, &outside)
@@ -416,10 +414,11 @@ impl Injector {
                 impairment.end = now;
             }
         }
-        // Carts use sloppy quorums. The second copy of a write can be a hint, which catching up does not restore.
+        // Carts and updates use sloppy quorums. The second copy of a write can be a hint, which catching up does not restore.
         let is_impaired =
             |node| self.timeline.impairments.iter().any(|one| one.node == node && one.end == Duration::MAX);
-        if !self.plan.has(Feature::Carts) && self.loss.as_ref().is_some_and(|loss| !is_impaired(loss.node)) {
+        let uses_sloppy_quorums = self.plan.has(Feature::Carts) || self.plan.has(Feature::Updates);
+        if !uses_sloppy_quorums && self.loss.as_ref().is_some_and(|loss| !is_impaired(loss.node)) {
             self.loss = None;
         }
     }

@@ -20,6 +20,8 @@ pub(super) struct Entry {
     pub(super) node: Option<usize>,
     /// The host of a native client. Redis clients do not use the simulated network.
     pub(super) client_host: Option<usize>,
+    /// Whether the request is an `update`, for which any W nodes are enough.
+    pub(super) is_mergeable: bool,
     pub(super) invoked: Duration,
     pub(super) completed: Duration,
     /// The time for which the request has asked to wait for an element.
@@ -52,6 +54,7 @@ impl Journal {
             keys: vec![key.to_owned()],
             node: Some(node),
             client_host: None,
+            is_mergeable: false,
             invoked: self.now(),
             completed: Duration::MAX,
             blocking_time: Duration::ZERO,

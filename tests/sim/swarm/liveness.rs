@@ -1,7 +1,7 @@
 //! Judges the outcome and the latency of every small request against the timeline.
 //!
-//! A request must succeed promptly if its node and a quorum of its key's owners are healthy and reach each other. A
-//! request that cannot succeed must fail before its deadline, once its node has had time to notice.
+//! A request must succeed promptly if its node and a quorum of its key's owners are healthy and reach each other. An
+//! `update` needs only W such nodes, owners or not, once the cluster has noticed the faults. A request that cannot succeed must fail before its deadline, once its node has had time to notice.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,6 +18,7 @@ use crate::swarm::change::OwnershipChange;
 use crate::swarm::faults::{CLIENT_HOSTS, Fault, Layer};
 use crate::swarm::journal::Entry;
 use crate::swarm::plan::{Feature, Plan, namespace};
+use crate::swarm::summary::{Situation, encountered};
 use crate::swarm::timeline::{Impairment, Scope, Timeline, Window, component, has_healthy_group, is_quorum, numbers};
 use crate::swarm::violation::{Symptom, Violation};
 
@@ -64,6 +65,7 @@ pub(super) fn entries(history: &History) -> Vec<Entry> {
             keys,
             node,
             client_host: operation.client.starts_with("native").then(|| CLIENT_HOSTS[usize::from(node.is_some())]),
+            is_mergeable: false,
             invoked: operation.invoked.elapsed,
             completed: operation.completed.elapsed,
             blocking_time: Duration::ZERO,
@@ -80,6 +82,10 @@ pub(super) fn check(plan: &Plan, timeline: &Timeline, entries: &[Entry]) -> Judg
         let request = Request::new(plan, timeline, entry);
         let symptom = if request.has_healthy_quorum(&request.impairments) {
             judgement.judged += 1;
+            request.has_failed().then_some(Symptom::RequestFails)
+        } else if request.has_sloppy_quorum() {
+            judgement.judged += 1;
+            encountered(Situation::UpdateWithoutMajority);
             request.has_failed().then_some(Symptom::RequestFails)
         } else {
             request.judge_without_quorum()
@@ -207,6 +213,22 @@ impl<'a> Request<'a> {
         self.entry.node.is_none_or(|node| self.members.contains(&node)) && self.owner_sets.iter().all(has_quorum)
     }
 
+    /// Checks whether the request is an `update` whose node reaches another member, while all other nodes are either healthy
+    /// or have been unreachable for so long that the cluster knows it.
+    fn has_sloppy_quorum(&self) -> bool {
+        let Some(node) = self.entry.node.filter(|node| self.entry.is_mergeable && self.members.contains(node)) else {
+            return false;
+        };
+        // Fallback nodes stand in only for the owners in their own site.
+        if self.plan.has(Feature::StrictQuorums) || self.plan.has(Feature::Sites) || self.is_layout_changing {
+            return false;
+        }
+        let is_known =
+            |one: &&Impairment| one.fault.is_total() && one.scope != Scope::Recovery && one.spans(self.window);
+        let is_reachable = |other: &usize| self.impairments.iter().all(|one| !one.affects(&[node, *other]));
+        self.impairments.iter().all(is_known) && self.members.iter().any(|other| *other != node && is_reachable(other))
+    }
+
     fn judge_without_quorum(&self) -> Option<Symptom> {
         if !self.has_failed() {
             return None;
@@ -231,8 +253,15 @@ impl<'a> Request<'a> {
             return Some(Symptom::RequestFails);
         }
 
-        // Only a running node can reject a request. A native client retries until its deadline by design.
-        let node = self.entry.node.filter(|_| self.entry.client_host.is_none() && self.latency() >= STALL)?;
+        // Only a running node can reject a request. A native client stops retrying only if gossip reports the owners as
+        // down, and an `update` is never rejected for that.
+        let node = self.entry.node.filter(|_| !self.entry.is_mergeable && self.latency() >= STALL)?;
+        let is_gossiped = |one: &&Impairment| {
+            matches!(one.fault, Fault::Isolate | Fault::Partition | Fault::Stop | Fault::Kill) && one.spans(self.window)
+        };
+        if self.entry.client_host.is_some() && !self.impairments.iter().all(is_gossiped) {
+            return None;
+        }
         let lasting: Vec<&Impairment> = self.impairments.iter().copied().filter(|one| one.spans(self.window)).collect();
         let is_suspended = |one: &&Impairment| one.node == node && one.fault.layer() == Layer::Process;
         if self.impairments.iter().any(is_suspended) || self.is_layout_changing {

@@ -39,7 +39,7 @@ use self::plan::{Feature, Plan};
 use self::run::Report;
 use self::summary::{Situation, Summary};
 use self::violation::{Symptom, Violation};
-use crate::world::{env_or, panic_message, seeds, simulate};
+use crate::world::{env_or, for_each_seed, panic_message, seeds, simulate};
 
 /// The number of seeds that CI runs.
 const CI_SEEDS: u64 = 100;
@@ -127,6 +127,20 @@ fn seeds_pass() {
     let failed: Vec<u64> = failures.iter().map(|(seed, _)| *seed).collect();
     assert!(failed.is_empty(), "these seeds failed: {failed:?}; replay one with SIM_SEED");
     summary.assert_thorough();
+}
+
+/// Runs each cluster size from three to seven with the default settings. `SIM_SEEDS` selects more seeds.
+#[test]
+fn defaults_are_right_at_every_size() {
+    let situations = for_each_seed(seeds(1, 15), |seed| {
+        let plan = Plan::with_defaults(seed, 3 + usize::try_from(seed % 5).unwrap());
+        let report = run(&plan);
+        let violations: Vec<String> = report.violations.iter().map(Violation::to_string).collect();
+        assert!(violations.is_empty(), "seed {seed}, {} nodes: {}", plan.nodes(), violations.join("\n"));
+        report.situations
+    });
+    let is_encountered = situations.iter().any(|seen| seen.contains(&Situation::UpdateWithoutMajority));
+    assert!(is_encountered, "no update was sent to the smaller side of a partition");
 }
 
 /// Few seeds have a long absence, so these get one in addition to their other features.

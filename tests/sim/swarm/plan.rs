@@ -20,15 +20,15 @@ use crate::world::rng;
 /// Something that a run may use or leave out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Feature {
-    /// The cluster has four to six nodes instead of three.
+    /// The cluster has four to seven nodes instead of three.
     MoreNodes,
     Sites,
     /// All links lose, duplicate and reorder a few packets throughout the run.
     LossyNetwork,
     /// The links between sites, or all links if there is one site, carry only a few megabits per second.
     LimitedBandwidth,
-    /// The default namespace has sloppy quorums.
-    Sloppy,
+    /// Only the namespace of the carts has sloppy quorums.
+    StrictQuorums,
     /// The default namespace and the carts use `last-write-wins`.
     LastWriteWins,
     /// The default namespace uses `each-quorum` if there are sites, and `all` otherwise.
@@ -51,6 +51,8 @@ pub(super) enum Feature {
     Transactions,
     Scripts,
     Carts,
+    /// Clients that each reach only one node update mergeable values.
+    Updates,
     Locks,
     /// A client checks that keys last as long as their TTL.
     Lifetimes,
@@ -130,12 +132,12 @@ pub(super) enum Feature {
 }
 
 /// Every feature, with the percentage of seeds that select it. Features that need much simulated time are rarer.
-const FEATURES: [(Feature, u32); 60] = [
+const FEATURES: [(Feature, u32); 61] = [
     (Feature::MoreNodes, 40),
     (Feature::Sites, 25),
     (Feature::LossyNetwork, 40),
     (Feature::LimitedBandwidth, 25),
-    (Feature::Sloppy, 25),
+    (Feature::StrictQuorums, 20),
     (Feature::LastWriteWins, 40),
     (Feature::StrongerLevel, 12),
     (Feature::WeakDurability, 20),
@@ -150,6 +152,7 @@ const FEATURES: [(Feature, u32); 60] = [
     (Feature::Transactions, 50),
     (Feature::Scripts, 50),
     (Feature::Carts, 30),
+    (Feature::Updates, 25),
     (Feature::Locks, 25),
     (Feature::Lifetimes, 30),
     (Feature::AtomicLifetimes, 40),
@@ -216,7 +219,7 @@ pub(super) const LIFETIMES: &str = "lifetimes";
 pub(super) const ARCHIVE: &str = "archive";
 /// An empty namespace into which the backup of the archive is restored.
 pub(super) const COPY: &str = "copy";
-/// A namespace with siblings and strict quorums, for locks, publishers and renames.
+/// A namespace with siblings, for locks, publishers, renames and updates.
 pub(super) const SHARED: &str = "shared";
 pub(super) const VALUES: &str = "values";
 pub(super) const COLLECTIONS: &str = "collections";
@@ -243,6 +246,8 @@ pub(super) struct Plan {
     /// The knobs that the run shrinks, with their divisors.
     pub(super) knobs: BTreeMap<Knob, u32>,
     pub(super) faults: BTreeSet<Fault>,
+    /// The faults that the seed selects. A reduced plan skips the turns of those that it leaves out.
+    pub(super) fault_kinds: Vec<Fault>,
     /// The number of nodes with [`Feature::MoreNodes`], without and with [`Feature::Sites`].
     more_nodes: [usize; 2],
     /// The site size of a cluster of at least five nodes.
@@ -263,7 +268,9 @@ impl Plan {
             features: features.map(|(feature, _)| feature).collect(),
             knobs: BTreeMap::new(),
             faults: BTreeSet::new(),
-            more_nodes: [[4, 5, 5], [4, 5, 6]].map(|choices| *choices.choose(&mut rng(seed, "nodes")).unwrap()),
+            fault_kinds: Vec::new(),
+            more_nodes: [&[4, 5, 5, 6, 7][..], &[4, 5, 6]]
+                .map(|choices| *choices.choose(&mut rng(seed, "nodes")).unwrap()),
             large_site_size: rng(seed, "site size").random_range(2..=3),
         };
 
@@ -289,10 +296,33 @@ impl Plan {
             plan.faults = plan.faults.iter().map(|fault| fault.on_server()).collect();
         }
 
-        // Concurrent writes are ordered by the wall clock in these cases, so a wrong clock may lose a write by design.
-        if plan.has(Feature::Carts) && plan.has(Feature::LastWriteWins) || plan.has(Feature::Logins) {
+        // At `local-quorum`, concurrent overwrites are ordered by the wall clock, so a wrong clock may lose one by design.
+        let has_overwrites = plan.has(Feature::Carts) && plan.has(Feature::LastWriteWins) || plan.has(Feature::Logins);
+        if plan.has(Feature::Sites) && has_overwrites {
             plan.faults.remove(&Fault::ClockJump);
         }
+        plan.fault_kinds = plan.faults.iter().copied().collect();
+        plan
+    }
+
+    /// Returns a plan in which `nodes` nodes with the default settings go through partitions, restarts and a wrong clock.
+    pub(super) fn with_defaults(seed: u64, nodes: usize) -> Self {
+        let mut plan = Self::new(seed).only(|_| false);
+        plan.more_nodes = [nodes; 2];
+        plan.features.extend([
+            Feature::MoreNodes,
+            Feature::ValueCache,
+            Feature::RedisClients,
+            Feature::NativeClients,
+            Feature::Expiry,
+            Feature::Locks,
+            Feature::Lifetimes,
+            Feature::Updates,
+            Feature::Outage,
+        ]);
+        plan.faults.insert(Fault::Partition);
+        plan.faults.extend([Fault::Isolate, Fault::Kill, Fault::ClockJump].choose(&mut plan.rng("second fault")));
+        plan.fault_kinds = plan.faults.iter().copied().collect();
         plan
     }
 
@@ -418,7 +448,7 @@ impl Plan {
             atomic: atomic.into_iter().flatten().collect(),
             nodes: self.nodes(),
             site_size: self.site_size(),
-            strict: !self.has(Feature::Sloppy),
+            strict: self.has(Feature::StrictQuorums),
             level: Some(self.level()),
             last_write_wins: self.has(Feature::LastWriteWins),
             durability: Some(if self.has(Feature::WeakDurability) { weak } else { Durability::EveryBatch }),
@@ -444,7 +474,8 @@ impl Plan {
 
     /// Returns the namespaces that the cluster has from its start, except for the default namespace.
     pub(super) fn namespaces(&self) -> Vec<(Namespace, NamespacePolicy)> {
-        let strict = |level| NamespacePolicy { r: level, w: level, sloppy: false, ..NamespacePolicy::default() };
+        let sloppy = !self.has(Feature::StrictQuorums);
+        let at_level = |level| NamespacePolicy { r: level, w: level, sloppy, ..NamespacePolicy::default() };
         // A write at `local-quorum` survives the loss of a disk only if its site has at least two nodes.
         let is_first_site_redundant = self.site_size().is_some_and(|size| size > 1);
         let is_every_site_redundant = self.site_size().is_some_and(|size| size > 1 && self.nodes() % size != 1);
@@ -460,24 +491,24 @@ impl Plan {
             } else {
                 ConflictPolicy::default()
             },
-            ..strict(cart_levels[usize::from(self.rng("cart level").random_bool(0.3))])
+            ..at_level(cart_levels[usize::from(self.rng("cart level").random_bool(0.3))])
         };
         let namespaces = [
             (Some(Feature::Carts), CARTS, carts),
-            (Some(Feature::Logins), LOGINS, strict(local_if(is_first_site_redundant))),
-            (Some(Feature::Backups), ARCHIVE, strict(Consistency::Quorum)),
-            (Some(Feature::Backups), COPY, strict(Consistency::Quorum)),
-            (Some(Feature::Ledger), LEDGER, strict(Consistency::Quorum)),
-            (Some(Feature::Lifetimes), LIFETIMES, strict(Consistency::Quorum)),
-            (Some(Feature::Queue), QUEUE, strict(Consistency::Quorum)),
-            (Some(Feature::Streams), STREAMS, strict(Consistency::Quorum)),
-            (Some(Feature::Announcements), ANNOUNCED, strict(Consistency::Quorum)),
-            (Some(Feature::Restores), RESTORED, strict(Consistency::Quorum)),
-            (Some(Feature::Databases), DATABASE, strict(Consistency::Quorum)),
-            (Some(Feature::LargeValues), VALUES, strict(Consistency::Quorum)),
-            (Some(Feature::Collections), COLLECTIONS, strict(Consistency::Quorum)),
-            (Some(Feature::Watches), WATCHED, strict(Consistency::Quorum)),
-            (None, SHARED, strict(Consistency::Quorum)),
+            (Some(Feature::Logins), LOGINS, at_level(local_if(is_first_site_redundant))),
+            (Some(Feature::Backups), ARCHIVE, at_level(Consistency::Quorum)),
+            (Some(Feature::Backups), COPY, at_level(Consistency::Quorum)),
+            (Some(Feature::Ledger), LEDGER, at_level(Consistency::Quorum)),
+            (Some(Feature::Lifetimes), LIFETIMES, at_level(Consistency::Quorum)),
+            (Some(Feature::Queue), QUEUE, at_level(Consistency::Quorum)),
+            (Some(Feature::Streams), STREAMS, at_level(Consistency::Quorum)),
+            (Some(Feature::Announcements), ANNOUNCED, at_level(Consistency::Quorum)),
+            (Some(Feature::Restores), RESTORED, at_level(Consistency::Quorum)),
+            (Some(Feature::Databases), DATABASE, at_level(Consistency::Quorum)),
+            (Some(Feature::LargeValues), VALUES, at_level(Consistency::Quorum)),
+            (Some(Feature::Collections), COLLECTIONS, at_level(Consistency::Quorum)),
+            (Some(Feature::Watches), WATCHED, at_level(Consistency::Quorum)),
+            (None, SHARED, at_level(Consistency::Quorum)),
         ];
         let used = namespaces.into_iter().filter(|(user, ..)| user.is_none_or(|feature| self.has(feature)));
         used.map(|(_, name, policy)| (namespace(name), policy)).collect()

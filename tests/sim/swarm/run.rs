@@ -18,6 +18,7 @@ use crate::linearizability::history::Tally;
 use crate::linearizability::model::Command;
 use crate::swarm::applications::logins::Logins;
 use crate::swarm::applications::registers::{self, Registers};
+use crate::swarm::applications::updates::Updates;
 use crate::swarm::applications::{self, Application, Round, RoundResult};
 use crate::swarm::change::OwnershipChange;
 use crate::swarm::director::Director;
@@ -82,10 +83,14 @@ pub(super) async fn run(plan: Plan, simulation: Simulation) -> Report {
     let cluster = Cluster::start_with(simulation, plan.conditions(), plan.setup()).await;
     let log_file = std::env::var_os("SIM_LOG").inspect(|_| cluster.network.enable_log());
     let (client, admin) = (cluster.client(CLIENT_HOSTS[0] - 100).await, cluster.client(ADMIN).await);
+    let mut others = applications::select(&plan, &cluster, &client, &journal);
+    if plan.has(Feature::Updates) {
+        others.push(Box::new(Updates::new(&plan, &cluster, &client, &journal).await));
+    }
     let mut run = Run {
         registers: Registers::new(&plan, workload, &cluster, &client).await,
         logins: Logins::new(&plan, &cluster),
-        others: applications::select(&plan, &cluster, &client, &journal),
+        others,
         director: Director::new(&plan, cluster, admin.clone()),
         admin,
     };

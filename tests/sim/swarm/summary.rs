@@ -37,6 +37,8 @@ pub(super) enum Situation {
     FlushedDatabase,
     BlockingStreamRead,
     RestoredStream,
+    /// An `update` had to succeed without a majority of its key's owners.
+    UpdateWithoutMajority,
 }
 
 thread_local! {

@@ -166,21 +166,11 @@ const SORTED_SET: Templates = &[
 const STRING_FAMILIES: [Templates; 3] = [REGISTER, COUNTER, BYTES];
 const COLLECTION_FAMILIES: [Templates; 4] = [HASH, SET, LIST, SORTED_SET];
 
-/// Checks whether a command is a plain read or write, as opposed to a conditional or read-modify-write command. A
-/// sloppy quorum may serve plain commands.
-fn is_plain(template: &str) -> bool {
-    let name = template.split(' ').next().unwrap();
-    let is_set = matches!(template, "SET $k $v" | "SET $k $v EX $t" | "SET $k $v PX $s");
-    model::is_read(name) || matches!(name, "SETEX" | "MSET") || is_set
-}
-
 /// The parameters of a workload.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Options {
     /// The number of keys that receive writes at any time. At least two.
     pub(crate) hot_keys: usize,
-    /// Whether to send plain reads and writes. They are only linearizable with `sloppy = false`.
-    pub(crate) plain: bool,
     /// Whether to set TTLs that run out during the test.
     pub(crate) expiry: bool,
     /// Whether to send transactions, with and without `WATCH`.
@@ -302,14 +292,13 @@ impl Workload {
     }
 
     fn allows(&self, template: &str) -> bool {
-        (self.options.plain || !is_plain(template))
-            && (self.options.expiry || !template.contains("$s"))
+        (self.options.expiry || !template.contains("$s"))
             && (self.options.sketch_counts || !template.starts_with("PFCOUNT"))
     }
 
     /// Sometimes returns a key whose uncertain write should be settled with an overwrite, as the manual advises.
     fn key_to_settle(&self, rng: &mut StdRng) -> Option<usize> {
-        if !self.options.plain || !rng.random_bool(0.3) {
+        if !rng.random_bool(0.3) {
             return None;
         }
         self.history().unsettled_keys().choose(rng).copied().filter(|key| self.accepts_write(*key))
@@ -433,8 +422,7 @@ impl Workload {
         let context = self.serial();
         let operations = vec![self.history.borrow_mut().invoke(client, key, Command::Watch { context }, &[])];
         pipeline.push(Request { queued: Vec::new(), text: format!("WATCH {}", key_name(key)), operations });
-        // The first template of each command family reads the whole value. A read after `WATCH` never uses a sloppy
-        // quorum, so it is linearizable even if `Options::plain` is false.
+        // The first template of each command family reads the whole value.
         let read = self.keys.borrow().families[key][0];
         self.invoke(client, read, [key, key], rng, pipeline);
         context
@@ -732,8 +720,8 @@ impl<'a> NativeClient<'a> {
                 self.read(key, None).await;
                 return;
             }
-            25..45 if workload.options.plain => Command::Set(workload.unique_value()),
-            45..53 if workload.options.plain => Command::Delete,
+            25..45 => Command::Set(workload.unique_value()),
+            45..53 => Command::Delete,
             53..65 => Command::PutIfAbsent(workload.unique_value()),
             _ => {
                 self.saved = self.read_for_write(key).await;
@@ -780,11 +768,8 @@ impl<'a> NativeClient<'a> {
         self.write(key, Command::PutIfAbsent(workload.unique_value()), None).await.then_some(())?;
         let read = self.read_for_write(key).await?;
         self.write_if_current(read).await.then_some(())?;
-        if workload.options.plain {
-            self.write(key, Command::Set(workload.unique_value()), None).await.then_some(())?;
-            self.write(key, Command::Delete, None).await.then_some(())?;
-        }
-        Some(())
+        self.write(key, Command::Set(workload.unique_value()), None).await.then_some(())?;
+        self.write(key, Command::Delete, None).await.then_some(())
     }
 
     async fn read_for_write(&self, key: usize) -> Option<SavedRead> {
@@ -794,7 +779,7 @@ impl<'a> NativeClient<'a> {
 
     async fn read(&self, key: usize, context: Option<u64>) -> Option<Found> {
         let id = self.workload.history.borrow_mut().invoke(&self.name, key, Command::Get { context }, &[]);
-        let options = GetOptions { strict: true, timeout: Some(self.workload.options.timeout), r: None };
+        let options = GetOptions::default().timeout(self.workload.options.timeout);
         let result = self.client.get_with(key_name(key), options).await;
         let outcome = match &result {
             Ok(found) => Outcome::Reply(snapshot(found)),

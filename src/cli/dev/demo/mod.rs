@@ -45,9 +45,10 @@ pub(crate) struct Args {
 }
 
 const HELP: &str = "Starts five nodes on free ports, and shows in about a minute where a key is stored, how gossip \
-detects a network partition, how both sides accept writes, how hints are delivered, how siblings are merged, and how \
-anti-entropy refills a wiped node. The nodes talk through a UDP relay in this process, which creates the partition, so \
-no root privileges are needed. On a terminal, the command pauses between the steps to leave time for reading.
+detects a network partition, how both sides write to a cart while the smaller one refuses an overwrite, how hints are \
+delivered, how siblings are merged, and how anti-entropy refills a wiped node. The nodes talk through a UDP relay in \
+this process, which creates the partition, so no root privileges are needed. On a terminal, the command pauses between the \
+steps to leave time for reading.
 
 Every observation comes from the running nodes. The exit status is 1 if a step does not happen or the command is \
 interrupted. In either case, and at the end, the command stops the nodes and deletes their files.

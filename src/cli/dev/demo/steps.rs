@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use dynamomini_client::{BatchPut, CausalContext, Client, PutOptions, Written};
+use dynamomini_client::{BatchPut, CausalContext, Client, ClientError, PutOptions, Written};
 use dynamomini_common::env::millis;
 use dynamomini_model::types::{Consistency, Namespace, NodeName};
 use dynamomini_model::version::{Context, Dot};
@@ -48,6 +48,7 @@ pub(super) async fn run(
         demo.place_keys().await?;
         demo.partition().await?;
         let conflict = demo.write_on_both_sides().await?;
+        demo.overwrite_on_smaller_side().await?;
         demo.heal(&conflict).await?;
         let merged = demo.merge(&conflict).await?;
         anyhow::Ok((merged, demo.prepare_wipe().await?))
@@ -201,7 +202,12 @@ impl<'a> Demo<'a> {
         let mut writes = Vec::new();
         for (side, item) in [(&self.majority, "eggs"), (&self.minority, "bread")] {
             let node = &side.coordinator;
-            let found = side.shopper.get(CART).await.with_context(|| format!("failed to read through {node}"))?;
+            let found = side
+                .shopper
+                .with_sloppy_reads()
+                .get(CART)
+                .await
+                .with_context(|| format!("failed to read through {node}"))?;
             let read = found.value()?.with_context(|| format!("{node} did not find the cart"))?;
             let value = format!("{}, {item}", String::from_utf8_lossy(&read));
             let written = side.shopper.put(CART, value.clone(), PutOptions::after(&found.context)).await;
@@ -227,6 +233,27 @@ impl<'a> Demo<'a> {
             }
         }
         Ok(Conflict { writes, hint_holders, before })
+    }
+
+    async fn overwrite_on_smaller_side(&mut self) -> anyhow::Result<()> {
+        let mechanism = "A set replaces values that it has not seen, so it needs a majority of the key's owners.";
+        self.narrator.step("The smaller side refuses an overwrite", mechanism).await?;
+        let node = &self.minority.coordinator;
+        let started = Instant::now();
+        let error = match self.minority.shopper.set(CART, "nothing").await {
+            Ok(_) => bail!("{node} accepted a set without a majority of the owners"),
+            Err(error) => error,
+        };
+        let ClientError::Quorum(quorum) = &error else { return Err(error).context("failed to send the set") };
+        ensure!(!error.may_have_applied(), "the set may have been applied: {error}");
+        let after = started.elapsed();
+        let down: Vec<&NodeName> = quorum.missing.iter().map(|(owner, _)| owner).collect();
+        let text = format!(
+            "A set of {CART} through {node} fails after {} ms, because {} are down. Nothing was written.",
+            after.as_millis(),
+            list(&down)
+        );
+        self.narrator.observe("refused", &text, json!({"coordinator": node, "down": down, "after_ms": millis(after)}))
     }
 
     async fn heal(&mut self, conflict: &Conflict) -> anyhow::Result<()> {

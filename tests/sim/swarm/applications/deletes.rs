@@ -43,9 +43,11 @@ impl Deletes {
         self.attempts += 1;
         let (client, key) = (&self.client, format!("deleted {}", self.attempts));
         let empty = client.get(key.clone()).await?.context;
-        let written = client.put(key.clone(), "first", PutOptions::default()).await?;
+        // Neither a read nor a delete can know of a put that only fallback nodes have stored.
+        let on_owners = || PutOptions::default().sloppy(false);
+        let written = client.put(key.clone(), "first", on_owners()).await?;
         let read = client.get(key.clone()).await?.context;
-        client.put(key.clone(), "second", PutOptions::default()).await?;
+        client.put(key.clone(), "second", on_owners()).await?;
 
         let (source, options, expected): (_, _, &[&str]) = match rng.random_range(0..4) {
             0 => (Source::EmptyRead, PutOptions::after(&empty), &["first", "second"]),

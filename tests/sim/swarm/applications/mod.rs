@@ -22,6 +22,7 @@ pub(super) mod registers;
 mod renames;
 mod restores;
 mod streams;
+pub(super) mod updates;
 mod watches;
 
 use std::cell::{Cell, RefCell};

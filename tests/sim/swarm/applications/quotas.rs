@@ -72,6 +72,7 @@ impl Quotas {
         let invoked = self.journal.now();
         let result = self.client.get_with(key.to_string(), strict).await;
         self.journal.record(Entry {
+            is_mergeable: false,
             namespace: namespace(NAME),
             keys: vec![key.to_string()],
             node: None,

@@ -34,7 +34,6 @@ pub(crate) fn workload(plan: &Plan) -> Workload {
     let mut rng = plan.rng("registers");
     let options = Options {
         hot_keys: rng.random_range(2..=3),
-        plain: !plan.has(Feature::Sloppy),
         expiry: plan.has(Feature::Expiry),
         transactions: plan.has(Feature::Transactions),
         scripts: plan.has(Feature::Scripts),
