@@ -7,7 +7,7 @@ use bytes::Bytes;
 use dynamomini_client::{BatchPut, BatchSet, CausalContext, Client, ClientError, PutOptions, SetOptions, Written};
 use dynamomini_common::env::Env;
 use dynamomini_common::limits;
-use dynamomini_model::types::{Invalid, parse_duration};
+use dynamomini_model::types::{ConflictPolicy, Invalid, parse_duration};
 use futures_util::future::LocalBoxFuture;
 
 use crate::paged::LargeCollection;
@@ -136,10 +136,18 @@ pub fn write_chunk<'a>(
     chunk: &'a [BatchEntry],
 ) -> LocalBoxFuture<'a, Vec<Result<Option<Written>, String>>> {
     Box::pin(async move {
-        let writes: Vec<&KeyWrites> = chunk.iter().filter_map(|entry| entry.writes.as_ref().ok()).collect();
+        let conflict = client.view().policy(client.namespace()).map(|policy| policy.conflict);
+        let loses_siblings =
+            |writes: &KeyWrites| writes.values.len() > 1 && conflict == Some(ConflictPolicy::LastWriteWins);
+        let valid = chunk.iter().filter_map(|entry| entry.writes.as_ref().ok());
+        let writes: Vec<&KeyWrites> = valid.filter(|writes| !loses_siblings(writes)).collect();
         let mut outcomes = mode.write(client, &writes).await.into_iter();
         let outcome = |entry: &BatchEntry| match &entry.writes {
             Err(reason) => Err(reason.clone()),
+            Ok(writes) if loses_siblings(writes) => Err(format!(
+                "has {} siblings, but the namespace keeps one value per key; merge them in the input",
+                writes.values.len()
+            )),
             Ok(_) => reduce_outcomes(outcomes.next().unwrap_or_default()),
         };
         chunk.iter().map(outcome).collect()

@@ -1,11 +1,13 @@
 //! Derives from a backup how to create the namespaces that the target cluster lacks.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::bail;
 use dynamomini_client::Client;
 use dynamomini_common::escape::join;
+use dynamomini_common::limits::REPLICAS_DEFAULT;
 use dynamomini_model::types::{Consistency, Namespace, NamespacePolicy, RateLimit, Site};
 use dynamomini_placement::catalog::NamespaceSettings;
 use dynamomini_placement::site_copies::SiteCopies;
@@ -52,7 +54,8 @@ impl NewNamespace {
         let mut new = Self { name: name.clone(), n: None, settings: NamespaceSettings::default(), copies: Vec::new() };
         let Some(policy) = metadata.settings.get(name) else { return Ok(new) };
         let sites = view.layout().last_placement().sites();
-        let at_most = |nodes: usize| u8::try_from(nodes).map_or(policy.n, |nodes| policy.n.min(nodes));
+        let at_most =
+            |nodes: usize| u8::try_from(nodes).map_or(policy.n, |nodes| policy.n.min(nodes.max(REPLICAS_DEFAULT)));
 
         let saved = match metadata.site_copies.get(name) {
             Some(overrides) => SiteCopies { default: policy.n, overrides: overrides.clone() },
@@ -69,8 +72,9 @@ impl NewNamespace {
 
         let default = view.info().namespaces.iter().find(|(name, _)| *name == Namespace::default());
         let inherited = default.map(|(name, policy)| view.layout().last_placement().site_copies(name, policy.n));
-        if inherited.as_ref() != Some(&saved) {
-            // A namespace cannot be created with more copies than there are nodes, but its copies can be raised.
+        if inherited.as_ref() != Some(&saved) && !has_inherited_few_copies(metadata, name) {
+            // Above the default, a namespace cannot be created with more copies than there are nodes, but its copies
+            // can be raised.
             let n = at_most(sites.values().sum()).min(saved.default);
             new.n = Some(n);
             new.copies.extend((n < saved.default).then_some((None, saved.default)));
@@ -102,6 +106,19 @@ impl NewNamespace {
         let changes: String = self.copies.iter().map(set_copies).collect();
         format!("\n  dynamomini namespace create {name}{n}{flags}{changes}")
     }
+}
+
+/// Checks whether a namespace had few copies only because its whole cluster had, as in a small cluster of release 0.5.0.
+/// Such a namespace follows the default namespace of the target instead. Its levels must suit any number of copies.
+fn has_inherited_few_copies(metadata: &BackupMetadata, name: &Namespace) -> bool {
+    let (Some(policy), Some(default)) = (metadata.settings.get(name), metadata.settings.get(&Namespace::default()))
+    else {
+        return false;
+    };
+    policy.n < REPLICAS_DEFAULT
+        && policy.n == default.n
+        && [policy.r, policy.w] == [Consistency::Quorum; 2]
+        && metadata.site_copies.get(name).is_none_or(BTreeMap::is_empty)
 }
 
 /// Returns `policy` with `n` copies. A majority count for R or W that exceeds `n` becomes `quorum` or `all`, so that it is

@@ -19,10 +19,11 @@ use dynamomini_client::Client;
 use dynamomini_common::env::Env;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::keyspace::Keyspace;
-use dynamomini_model::types::{Consistency, Namespace};
+use dynamomini_model::types::{ConflictPolicy, Consistency, Namespace, NamespacePolicy};
 use dynamomini_model::{internal_key, record};
 use dynamomini_wire::backup::{BackupReply, BackupRequest, MergeRequest};
 use dynamomini_wire::blob::Blob;
+use dynamomini_wire::catalog::SiblingCount;
 use dynamomini_wire::load::LoadRecord;
 use futures_util::future::{LocalBoxFuture, join_all};
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -53,7 +54,7 @@ pub struct Selection {
     /// matters only when restoring into the cluster that was backed up.
     #[serde(default)]
     pub include_deleted: bool,
-    /// Whether corrupt data is skipped. The flag is part of the selection so that a normal restore never resumes from
+    /// Whether corrupt data is skipped, and siblings may be discarded. The flag is part of the selection so that a normal restore never resumes from
     /// the checkpoint of a forced restore. The forced restore may have skipped data.
     #[serde(default)]
     pub force: bool,
@@ -121,6 +122,11 @@ async fn run_restore(
     let path = reader.directory.as_ref().map(|dir| dir.join(name));
     let checkpoint = Checkpoint { path, selection, keyspaces: keyspaces.clone(), last_restored: None };
     let atomic = atomic_targets(client, &metadata, &selection.prefix)?;
+    let single_valued = if selection.force { Vec::new() } else { single_valued_targets(client, &metadata) };
+    let now_ms = match single_valued.is_empty() {
+        true => env.wall_ms(),
+        false => crate::clock::with_cluster_time(env, client).await?.expiry_ms(),
+    };
     let batcher = Batcher {
         reader,
         selection,
@@ -128,6 +134,8 @@ async fn run_restore(
         keyspaces: &keyspaces,
         originals,
         carried_over: None,
+        single_valued,
+        now_ms,
     };
     let mut job =
         RestoreJob { client, w, metadata: &metadata, batcher, checkpoint, report: RestoreReport::default(), on_event };
@@ -233,7 +241,7 @@ impl<F: FnMut(RestoreEvent) -> anyhow::Result<()>> RestoreJob<'_, F> {
     async fn replace(&mut self, env: &Env, name: &Namespace, loader: &Loader) -> anyhow::Result<()> {
         let now_ms = crate::clock::with_cluster_time(env, self.client).await?.expiry_ms();
         let mut next_record = || {
-            while let Some(saved) = self.batcher.reader.next_record_in(Some(name), &self.batcher.selection.prefix)? {
+            while let Some(saved) = self.batcher.read(name)? {
                 let SavedRecord { position, record, state, .. } = saved;
                 let Some(live) = state.latest(now_ms) else { continue };
                 self.report.keys += u64::from(!internal_key::is_internal(&position.key));
@@ -334,9 +342,25 @@ struct Batcher<'a> {
     originals: &'a BTreeSet<Namespace>,
     /// The record that did not fit into the previous batch.
     carried_over: Option<(KeyPosition, Bytes)>,
+    /// The namespaces in which a key with siblings fails the restore.
+    single_valued: Vec<Namespace>,
+    /// The time that decides whether a sibling has expired.
+    now_ms: u64,
 }
 
 impl Batcher<'_> {
+    /// Reads the next selected record of a namespace. Fails if the target would discard its siblings.
+    fn read(&mut self, name: &Namespace) -> anyhow::Result<Option<SavedRecord>> {
+        let saved = self.reader.next_record_in(Some(name), &self.selection.prefix)?;
+        if let Some(saved) = saved.as_ref().filter(|_| self.single_valued.contains(name)) {
+            let mut count = SiblingCount::default();
+            count.is_partial = true;
+            count.add(&saved.position.key, saved.state.live(self.now_ms).count());
+            reject_siblings(name, &count)?;
+        }
+        Ok(saved)
+    }
+
     fn next(&mut self, name: &Namespace) -> anyhow::Result<Option<MergeBatch>> {
         let mut batch: Option<MergeBatch> = None;
         while let Some((position, record)) = self.next_record(name)? {
@@ -359,7 +383,7 @@ impl Batcher<'_> {
         if let Some(carried_over) = self.carried_over.take() {
             return Ok(Some(carried_over));
         }
-        let Some(saved) = self.reader.next_record_in(Some(name), &self.selection.prefix)? else {
+        let Some(saved) = self.read(name)? else {
             return Ok(None);
         };
         let SavedRecord { position, storage_key, record, state } = saved;
@@ -401,4 +425,45 @@ pub fn atomic_targets(client: &Client, metadata: &BackupMetadata, prefix: &[u8])
         );
     }
     Ok(metadata.namespaces.iter().filter(|name| is_atomic(name)).cloned().collect())
+}
+
+/// Returns the namespaces that kept siblings when they were backed up, but that are atomic or last-write-wins now.
+pub fn single_valued_targets(client: &Client, metadata: &BackupMetadata) -> Vec<Namespace> {
+    let view = client.view();
+    let is_last_write_wins = |policy: &NamespacePolicy| policy.conflict == ConflictPolicy::LastWriteWins;
+    let has_changed = |name: &&Namespace| {
+        let was_single =
+            metadata.atomic.contains(*name) || metadata.settings.get(*name).is_some_and(is_last_write_wins);
+        let is_single =
+            view.layout().last_placement().is_atomic(name) || view.policy(name).is_some_and(is_last_write_wins);
+        is_single && !was_single
+    };
+    metadata.namespaces.iter().filter(has_changed).cloned().collect()
+}
+
+/// Reads a whole backup, and fails if keys with the prefix have siblings in one of `namespaces`.
+pub fn check_siblings(
+    mut reader: BackupReader,
+    namespaces: &[Namespace],
+    prefix: &[u8],
+    now_ms: u64,
+) -> anyhow::Result<()> {
+    for name in reader.metadata.namespaces.clone() {
+        let mut count = SiblingCount::default();
+        while let Some(saved) = reader.next_record_in(Some(&name), prefix)? {
+            count.add(&saved.position.key, saved.state.live(now_ms).count());
+        }
+        if namespaces.contains(&name) {
+            reject_siblings(&name, &count)?;
+        }
+    }
+    Ok(())
+}
+
+fn reject_siblings(name: &Namespace, count: &SiblingCount) -> anyhow::Result<()> {
+    let Some(keys) = count.describe() else { return Ok(()) };
+    bail!(
+        "the backup of namespace {name} has {keys}, but the namespace now keeps only the latest value of each key; \
+         read the values with `dynamomini export --backup DIR`, and restore with --force to discard all but the latest"
+    )
 }

@@ -20,6 +20,9 @@ A node whose store is empty or outdated also waits for the members that are down
 copy of some writes. If those members are permanently lost, this command ends the wait. The same applies to a new \
 cluster that must start without one of its founding members.
 
+A node that has lost its whole store fails the reads of the keys that had no other replica. After this command, those \
+keys read as missing.
+
 The command also gives up the node's corrupt values, which fail reads of their keys, scans, exports and backups. Each \
 such key then reads as missing, unless another replica has an intact copy.
 
@@ -64,12 +67,14 @@ impl Args {
                 .with_context(|| format!("failed to read the list of awaited members in {}", data_dir.display()))
         };
         let awaited = read_awaited()?;
-        let names: Vec<&str> = awaited.iter().map(NodeName::as_str).collect();
+        let has_lost_only_copy = awaited.contains(node);
+        let names: Vec<&str> = awaited.iter().filter(|name| *name != node).map(NodeName::as_str).collect();
 
         let is_accepted = has_lost_records || !awaited.is_empty();
         if is_accepted {
             let corrupt = if has_lost_records { "gives up any corrupt values, and " } else { "" };
-            let stale = format!("node {node} {corrupt}may serve stale values and deleted keys afterwards");
+            let lost = if has_lost_only_copy { "gives up the keys of which it had the only copy, and " } else { "" };
+            let stale = format!("node {node} {corrupt}{lost}may serve stale values and deleted keys afterwards");
             let effect = match names.join(", ").as_str() {
                 "" => stale,
                 names => format!("{stale}, and writes that remain only on {names} may be lost"),
@@ -96,7 +101,7 @@ impl Args {
         context.output.print(&json!({"node": node.as_str(), "accepted": is_accepted, "abandoned": names}), |_| {
             if !names.is_empty() {
                 format!("accepted the loss; node {node} no longer waits for {}\n", names.join(", "))
-            } else if has_lost_records {
+            } else if is_accepted {
                 format!("accepted the loss of records on node {node}\n")
             } else {
                 format!("node {node} has no lost records and waits for no member; nothing was changed\n")

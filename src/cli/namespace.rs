@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::{StartedChange, run_with_consensus_timeout};
+use crate::cluster::{StartedChange, confirm_copies, run_with_consensus_timeout, sibling_objection};
 use crate::connect::Connect;
 use crate::table::{row, table};
 use crate::waiting::WaitFlags;
@@ -87,7 +87,9 @@ struct CreateArgs {
 #[command(
     after_help = "Changing the number of replicas (-n) works like `dynamomini cluster copies`: the command prints a \
 plan and asks for confirmation, and the cluster then moves the data in the background. Making a namespace atomic also \
-prints a plan, but does not ask. Both are rejected if the plan is unsafe, for example because the data would not fit."
+prints a plan, but does not ask. Both are rejected if the plan is unsafe, for example because the data would not fit.
+
+An atomic or last-write-wins namespace keeps one value per key, so a change to either is rejected while keys have siblings."
 )]
 struct SetArgs {
     /// The namespace.
@@ -95,7 +97,8 @@ struct SetArgs {
     /// Change the number of replicas (-n) without asking for confirmation.
     #[arg(long)]
     yes: bool,
-    /// Change the number of replicas (-n), or make the namespace atomic, even if the plan is unsafe.
+    /// Change the number of replicas (-n), or make the namespace atomic, even if the plan is unsafe. Also make it atomic
+    /// or last-write-wins although keys have siblings, of which only the latest remains.
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -277,6 +280,7 @@ impl SetArgs {
             // smaller than the current R or W, change R and W first. In all other cases change N first, because the new
             // R or W may be larger than the old N.
             let mut altered = settings.clone();
+            altered.discard_siblings = force;
             let converts = flags.atomic == Some(true) && !admin.is_or_becomes_atomic(&name).await?;
             if converts {
                 // The conversion is submitted as an ownership change, which has a plan and can be forced.
@@ -291,6 +295,10 @@ impl SetArgs {
                 admin.wait_for_layout(started.version).await?;
                 ownership_change = Some(started);
             }
+            let is_confirmed = match flags.n {
+                Some(same) if n.is_none() => confirm_copies(client, &name, same).await?,
+                _ => false,
+            };
             if converts {
                 let started = Box::pin(StartedChange::of_conversion(context, client, name.clone(), force)).await?;
                 admin.wait_for_layout(started.version).await?;
@@ -307,7 +315,7 @@ impl SetArgs {
                 admin.require(&name).await?
             };
             note_ignored_settings(&info, &settings);
-            let changed = ownership_change.is_some() || outcome.changed;
+            let changed = ownership_change.is_some() || is_confirmed || outcome.changed;
             let mut object = outcome_object(&info, Some(&outcome));
             object["changed"] = changed.into();
             let text =
@@ -451,7 +459,10 @@ impl<'a> Admin<'a> {
                 return Ok(info);
             }
             if !self.is_or_becomes_atomic(name).await? {
-                bail!("the ownership change that makes namespace {name} atomic was cancelled");
+                let reason = sibling_objection(self.client, name).await?;
+                let reason =
+                    reason.unwrap_or_else(|| "unless an operator did that, a node's log has the reason".to_owned());
+                bail!("the ownership change that makes namespace {name} atomic was cancelled: {reason}");
             }
             if started.elapsed() >= REPORT_TIMEOUT && !std::mem::replace(&mut has_reported, true) {
                 output::note(

@@ -11,8 +11,6 @@ use dynamomini_transport::certs::{Authority, CertsError, Subject, authority, sto
 pub(super) const ADMIN: &str = "admin";
 /// The validity of a CA, in days.
 pub(super) const CA_DAYS: u32 = 3650;
-/// The replication factor, if there are enough nodes.
-pub(super) const REPLICAS: u8 = 3;
 /// The size below which no Redis server rewrites its append-only file.
 const REWRITE_MIN_MIB: u32 = 128;
 

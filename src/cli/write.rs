@@ -134,9 +134,7 @@ fn brief(action: &str, acks: usize, total: usize) -> String {
 
 /// Returns the number of replicas of each key in the configured namespace.
 fn replicas(client: &Client, config: &ClientConfig) -> usize {
-    let view = client.view();
-    let configured = view.policy(&config.namespace).map_or(0, |policy| usize::from(policy.n));
-    configured.min(view.members().len())
+    client.view().policy(&config.namespace).map_or(0, |policy| usize::from(policy.n))
 }
 
 fn read_value(value: Option<OsString>, file: Option<PathBuf>) -> anyhow::Result<Bytes> {

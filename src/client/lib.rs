@@ -222,6 +222,12 @@ impl Client {
         self.inner.calls.routes.endpoint().reload(tls)
     }
 
+    /// Returns the namespace on which this client operates.
+    #[doc(hidden)]
+    pub fn namespace(&self) -> &Namespace {
+        &self.namespace
+    }
+
     /// Returns a clone of this client that operates on another namespace.
     #[must_use]
     pub fn in_namespace(&self, namespace: Namespace) -> Self {

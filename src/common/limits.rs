@@ -40,6 +40,9 @@ pub const ZONE_NAME_MAX: usize = 64;
 
 /// Maximum replication factor, summed over all sites.
 pub const REPLICAS_MAX: usize = 16;
+/// The default replication factor, which is the lowest one that tolerates the loss of a node. A cluster with fewer nodes
+/// may aim for it without `--force`.
+pub const REPLICAS_DEFAULT: u8 = 3;
 /// Maximum number of nodes in a cluster.
 pub const MEMBERS_MAX: usize = 1024;
 /// Maximum number of namespaces in a cluster.

@@ -373,19 +373,20 @@ fn warn_if_few_partitions(merged: &mut MergedSettings, members: usize) {
     }
 }
 
-/// Warns about a single-node cluster or one with fewer nodes than replicas, since neither is usually intended.
+/// Warns about a single-node cluster or a raised replication factor that exceeds the nodes, since neither is usually intended.
 fn warn_if_few_members(merged: &mut MergedSettings, members: usize) {
     let replicas = merged.number("namespaces.default.n");
     let has_seeds = merged.get("cluster.seeds").is_some();
+    let usual_max = members.max(limits::REPLICAS_DEFAULT.into());
     // A replication factor of 1 indicates that a single node is intended.
     if members == 0 && !has_seeds && replicas > 1 {
         let message = "neither [[members]] nor cluster.seeds is set, so this node forms a single-node cluster";
-        let fix = "list the members or set a seed; if a single node is intended, set namespaces.default.n = 1";
+        let fix = "set a seed, or list the members, even if this node is the only one";
         merged.warnings.push(Problem::new(&Source::Default, "cluster.seeds", message, fix));
-    } else if members > 0 && !has_seeds && usize::try_from(replicas).is_ok_and(|replicas| replicas > members) {
+    } else if members > 0 && !has_seeds && usize::try_from(replicas).is_ok_and(|replicas| replicas > usual_max) {
         const KEY: &str = "namespaces.default.n";
         let message = format!("the replication factor is {replicas}, but the member count is {members}");
-        let fix = "lower it or add nodes; until then, writes that need more replicas fail";
+        let fix = "lower it or add nodes; until then, each key has one replica on every node";
         merged.warnings.push(Problem::new(&merged.source(KEY), KEY, message, fix));
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use dynamomini_common::limits::REPLICAS_DEFAULT;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::{Copies, Namespace, NodeId, NodeName, PartitionId, Site};
 use dynamomini_placement::quorum::Quorum;
@@ -31,14 +32,15 @@ pub struct Availability {
 }
 
 impl Availability {
-    pub(super) fn of_ring(ring: &Ring, replicas: u8, unavailable: &BTreeSet<NodeId>) -> Self {
+    pub(super) fn of_ring(ring: &Ring, unavailable: &BTreeSet<NodeId>) -> Self {
+        let replicas = ring.target_replicas();
         let mut availability = Self { replicas, ..Self::default() };
         for partition in ring.partitions().iter() {
             let owners = ring.preference_list(partition);
             let count = match owners.iter().filter(|owner| !unavailable.contains(owner)).count() {
                 0 => &mut availability.no_replica,
                 available if available >= usize::from(replicas) => &mut availability.all_replicas,
-                available if available > usize::from(replicas / 2) => &mut availability.quorum,
+                available if available > usize::from(ring.replicas() / 2) => &mut availability.quorum,
                 _ => &mut availability.minority,
             };
             *count += 1;
@@ -124,12 +126,12 @@ pub(super) fn count(view: &ClusterView, unavailable: &BTreeSet<NodeName>) -> Vec
     let mut by_ring: BTreeMap<Copies, Availability> = BTreeMap::new();
     // The `Availability` in a key holds only the counts. Its list of namespaces is empty.
     let mut entries: BTreeMap<(Factor<'_>, Availability), Vec<Namespace>> = BTreeMap::new();
-    for (namespace, policy) in view.namespaces() {
+    for (namespace, _) in view.namespaces() {
         let Some(copies) = view.copies(namespace) else { continue };
         let Some(ring) = view.ring(copies) else { continue };
-        let counts = by_ring.entry(copies).or_insert_with(|| Availability::of_ring(ring, policy.n, &unavailable));
+        let counts = by_ring.entry(copies).or_insert_with(|| Availability::of_ring(ring, &unavailable));
         let sites = ring.sites().iter().map(|span| (&span.site, span.positions.len())).collect();
-        entries.entry(((policy.n, sites), counts.clone())).or_default().push(namespace.clone());
+        entries.entry(((counts.replicas, sites), counts.clone())).or_default().push(namespace.clone());
     }
     entries.into_iter().map(|((_, counts), namespaces)| Availability { namespaces, ..counts }).collect()
 }
@@ -141,9 +143,10 @@ pub(super) fn missing_replicas(view: &ClusterView) -> Vec<Finding> {
         let Availability { namespaces, replicas, .. } = entry;
         let Some(ring) = namespaces.first().and_then(|namespace| view.ring_of(namespace)) else { continue };
         let owners = ring.partitions().iter().map(|partition| ring.preference_list(partition).len()).min().unwrap_or(0);
-        let (severity, effect) = match entry.no_quorum() {
-            0 => (Severity::Warning, "fewer nodes may fail before requests do"),
-            _ => (Severity::Critical, "requests that need a majority fail"),
+        let (severity, effect) = match owners {
+            0 => (Severity::Critical, "requests fail"),
+            1 => (Severity::Warning, "the loss of one disk loses data"),
+            _ => (Severity::Warning, "fewer nodes may fail before requests do"),
         };
         let name = if let [namespace] = &namespaces[..] { namespace.as_str() } else { "NAME" };
         findings.push(Finding {
@@ -158,11 +161,51 @@ pub(super) fn missing_replicas(view: &ClusterView) -> Vec<Finding> {
             ),
             evidence: format!("the cluster has too few nodes with data for N = {replicas}, so {effect}"),
             remedy: format!(
-                "add nodes. To keep fewer replicas instead, run `dynamomini cluster copies {name} {owners} --force`"
+                "add nodes, and they receive the missing replicas. To keep fewer replicas however the cluster grows, \
+                 run `dynamomini cluster copies {name} {owners} --force`"
             ),
         });
     }
     findings
+}
+
+/// Reports the namespaces that have fewer than three copies although there are nodes for more, unless some node knows
+/// that an operator has chosen their replication factor.
+pub(super) fn few_copies(view: &ClusterView, queries: &[QueryResult]) -> Option<Finding> {
+    responders(queries).next()?;
+    let nodes: usize = view.layout().current.sites().values().sum();
+    let mut namespaces = Vec::new();
+    let mut fewest = u8::MAX;
+    for (name, policy) in view.namespaces() {
+        let is_unchosen = responders(queries).all(|(_, report)| report.details.unchosen_copies.contains(name));
+        if is_unchosen && policy.n < REPLICAS_DEFAULT && usize::from(policy.n) < nodes {
+            namespaces.push(name.to_string());
+            fewest = fewest.min(policy.n);
+        }
+    }
+
+    let name = match &namespaces[..] {
+        [] => return None,
+        [name] => name,
+        _ => "NAME",
+    };
+    let effect = if fewest == 1 { "one lost disk loses keys" } else { "requests fail while one node is down" };
+    Some(Finding {
+        kind: Kind::FewCopies,
+        severity: Severity::Warning,
+        nodes: Vec::new(),
+        summary: format!(
+            "{} {} {} fewer than {REPLICAS_DEFAULT} copies of each key",
+            verb(namespaces.len(), "namespace", "namespaces"),
+            list(namespaces.iter().cloned()),
+            verb(namespaces.len(), "has", "have"),
+        ),
+        evidence: format!("the cluster has {nodes} nodes, but with N = {fewest}, {effect}"),
+        remedy: format!(
+            "run `dynamomini cluster copies {name} {REPLICAS_DEFAULT}`; if the current number is intended, run the same \
+             command with that number"
+        ),
+    })
 }
 
 /// Reports the partitions that have no quorum, if there are any.

@@ -174,7 +174,7 @@ fn describe_service(view: &ClusterView, site: &Site, unavailable: &BTreeSet<Node
     let (mut complete, mut plain, mut failing) = (Vec::new(), Vec::new(), Vec::new());
     for (namespace, _) in view.namespaces() {
         let Some(levels) = Levels::of(view, namespace, Some(site)) else { continue };
-        let has_majority = Availability::of_ring(levels.ring, levels.ring.replicas(), unavailable).no_quorum() == 0;
+        let has_majority = Availability::of_ring(levels.ring, unavailable).no_quorum() == 0;
         match (levels.are_met_without(unavailable), has_majority) {
             (true, true) => complete.push(namespace.to_string()),
             (true, false) => plain.push(namespace.to_string()),

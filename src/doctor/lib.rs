@@ -134,6 +134,7 @@ pub fn diagnose(view: &ClusterView, queries: &[QueryResult]) -> Diagnosis {
         availability = availability::count(view, &unavailable);
     }
     findings.extend(availability::missing_replicas(view));
+    findings.extend(availability::few_copies(view, queries));
     findings.sort_by_key(|finding| (finding.severity, finding.kind));
     all.extend(findings.into_iter().chain(sites::find(view)));
 

@@ -1014,12 +1014,13 @@ fn cluster_view(nodes: &[&str], policy: NamespacePolicy) -> ClusterView {
 
 #[test]
 fn replicas_are_counted_against_n() {
-    for (nodes, severity) in [(&["n1", "n2"][..], Severity::Warning), (&["n1"], Severity::Critical)] {
+    for (nodes, effect) in [(&["n1", "n2"][..], "fewer nodes may fail"), (&["n1"], "the loss of one disk")] {
         let queries: Vec<QueryResult> = nodes.iter().copied().map(healthy).collect();
         let diagnosis = diagnose(&cluster_view(nodes, NamespacePolicy::default()), &queries);
         assert_eq!(diagnosis.availability[0].all_replicas, 0);
         let remedy = format!("cluster copies default {}", nodes.len());
-        assert_finding(&only(diagnosis.findings), Kind::ReplicasMissing, severity, &[], &["of 3 replicas", &remedy]);
+        let texts = ["of 3 replicas", effect, &remedy];
+        assert_finding(&only(diagnosis.findings), Kind::ReplicasMissing, Severity::Warning, &[], &texts);
     }
 }
 

@@ -63,11 +63,13 @@ pub enum Kind {
     OpenFileLimit,
     /// The loss of one site would stop conditional writes or layout changes.
     SiteHoldsMajority,
+    /// A namespace has fewer than three copies although there are nodes for more, and nobody has chosen that.
+    FewCopies,
 }
 
 impl Kind {
     /// All kinds, in reporting order.
-    pub const ALL: [Self; 31] = [
+    pub const ALL: [Self; 32] = [
         Self::SiteUnreachable,
         Self::NoQuorum,
         Self::MemberDown,
@@ -99,6 +101,7 @@ impl Kind {
         Self::TooManySiblings,
         Self::OpenFileLimit,
         Self::SiteHoldsMajority,
+        Self::FewCopies,
     ];
 
     /// Returns the machine-readable name.
@@ -135,6 +138,7 @@ impl Kind {
             Self::TooManySiblings => "siblings_pile_up",
             Self::OpenFileLimit => "few_open_files",
             Self::SiteHoldsMajority => "site_holds_majority",
+            Self::FewCopies => "few_copies",
         }
     }
 }

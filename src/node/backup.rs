@@ -57,6 +57,9 @@ pub(crate) async fn serve(
             BackupRequest::Merge(merge) if core.atomic.serves(&core.view(), &merge.namespace) => {
                 core.atomic.write_without_lease(merge, scope).await
             }
+            BackupRequest::Merge(merge) if core.view().awaits_sibling_count(&merge.namespace) => {
+                Err(crate::conversion::in_progress(&merge.namespace))
+            }
             BackupRequest::Merge(merge) => restore::merge(&core.coordinator, merge, scope).await,
             BackupRequest::StartSnapshot(namespace) => {
                 core.atomic.start_snapshot(&namespace, scope).await.map(BackupReply::Snapshot)

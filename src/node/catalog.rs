@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use dynamomini_model::types::ConflictPolicy;
 use dynamomini_ownership::discard;
 use dynamomini_placement::catalog::CatalogChange;
 use dynamomini_transport::Identity;
@@ -14,7 +15,7 @@ use crate::core::Core;
 
 /// Handles a catalog request. The caller must already have authorized it.
 pub(super) async fn serve(
-    core: &Core,
+    core: &Arc<Core>,
     from: &Identity,
     request: CatalogRequest,
     deadline: Instant,
@@ -26,10 +27,14 @@ pub(super) async fn serve(
             if let CatalogChange::Revocation(revocation) = &mut change {
                 revocation.attribute(from.name(), core.env.wall_ms());
             }
-            if let CatalogChange::AlterNamespace { namespace, settings } = &change
-                && settings.atomic == Some(true)
-            {
-                conversion::check_keys(core.coordinator.clone(), namespace.clone(), deadline).await?;
+            if let CatalogChange::AlterNamespace { namespace, settings } = &change {
+                if settings.atomic == Some(true) {
+                    conversion::check_keys(core.clone(), namespace.clone(), settings.discard_siblings, deadline)
+                        .await?;
+                }
+                if settings.conflict == Some(ConflictPolicy::LastWriteWins) && !settings.discard_siblings {
+                    conversion::check_last_write_wins(core, namespace, deadline).await?;
+                }
             }
             let outcome = core.rebalancer.change_catalog(&change, deadline).await?;
             outcome.map_or_else(CatalogReply::Impossible, CatalogReply::Changed)

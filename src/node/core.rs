@@ -10,6 +10,7 @@ use dynamomini_coordinator::Coordinator;
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::types::NodeId;
 use dynamomini_ownership::Rebalancer;
+use dynamomini_placement::layout::Layout;
 use dynamomini_repair::Repairer;
 use tokio::time::Instant;
 
@@ -38,6 +39,8 @@ pub(crate) struct Core {
     pub(crate) repairer: Arc<Repairer>,
     /// Runs ownership changes.
     pub(crate) rebalancer: Arc<Rebalancer>,
+    /// The initial layout according to this node's configuration.
+    pub(crate) founding_layout: Layout,
     pub(crate) timeouts: Timeouts,
     /// Holds client requests after startup and after a pause, until the node has caught up with its peers.
     pub(crate) client_gate: ClientGate,

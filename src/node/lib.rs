@@ -282,6 +282,7 @@ impl Node {
         let (ownership, saved, catalog) = Ownership::open(data_dir.as_deref(), &cluster).map_err(StartError::Layout)?;
 
         let id = ClusterHash::node_id(&cluster.node);
+        let founding_layout = cluster.layout.clone();
         let view = initial_view(cluster, saved, catalog)?;
         let hash = *view.hash();
         let locator = KeyLocator::new(hash, view.info().partitions);
@@ -335,6 +336,7 @@ impl Node {
             client_gate: ClientGate::new(base.gossip.pauses.clone()),
             activity: ActivityHistory::new(&base.meters),
             base,
+            founding_layout,
             exclusion: Arc::default(),
             audit: AuditLog::default(),
             rate_limiter: RateLimiter::new(parts.rate_limits),
@@ -367,7 +369,9 @@ impl Node {
         dynamomini_quota::start(&core.atomic);
         core.env.job("self_test", core.replica.clone().run_self_tests(core.env.clone()));
         core.env.job("activity", examine::record_activity(core.clone()));
-        dynamomini_ownership::start(&core.rebalancer, joining);
+        let checking_core = core.clone();
+        let check_siblings = move |namespace| conversion::check_final(checking_core.clone(), namespace);
+        dynamomini_ownership::start(&core.rebalancer, joining, Box::new(check_siblings));
         endpoint.serve(Serve(core.clone()));
         gossip::start(core.clone(), &core.gossip, prepared);
         Ok(Self { core, endpoint, storage, trees: trees_path })
@@ -383,9 +387,9 @@ impl Node {
     pub fn make_atomic(&self, namespaces: BTreeSet<Namespace>) {
         if !namespaces.is_empty() {
             self.core.atomic.set_configured(namespaces.clone());
-            let coordinator = self.core.coordinator.clone();
+            let core = self.core.clone();
             let check_keys =
-                move |namespace, deadline| conversion::check_keys(coordinator.clone(), namespace, deadline);
+                move |namespace, deadline| conversion::check_keys(core.clone(), namespace, false, deadline);
             let job =
                 dynamomini_ownership::convert::run(self.core.rebalancer.clone(), namespaces, Box::new(check_keys));
             self.core.env.job("convert", job);

@@ -30,7 +30,7 @@ use dynamomini_wire::changes::ChangesRequest;
 use dynamomini_wire::consensus::Applied;
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::fields;
-use dynamomini_wire::layout::LayoutRequest;
+use dynamomini_wire::layout::{LayoutRequest, SafetyOverride};
 use dynamomini_wire::normalize::{ClientWrite, Normalized};
 use dynamomini_wire::properties::{Callers, RequestKind};
 use dynamomini_wire::rpc::{
@@ -235,7 +235,7 @@ impl Serve {
             && (sender.is_some() || scope.layout < view.version())
             && view.atomicity(namespace) == Atomicity::Converting
         {
-            return respond(Err(ServeError::Unavailable(format!("namespace {namespace} is becoming atomic"))), &scope);
+            return respond(Err(conversion::in_progress(namespace)), &scope);
         }
 
         let atomic = |namespace: &Namespace| Some(&self.0.atomic).filter(|atomic| atomic.serves(&view, namespace));
@@ -252,6 +252,9 @@ impl Serve {
                 };
                 match atomic(&put.request.namespace) {
                     Some(atomic) => atomic.put(put, scope, timed(Stage::PutQuorum, reply_with(Reply::Put, respond))),
+                    None if view.awaits_sibling_count(&put.request.namespace) && conversion::may_add_sibling(&put) => {
+                        respond(Err(conversion::in_progress(&put.request.namespace)), &scope);
+                    }
                     None => dynamomini_coordinator::put(coordinator, put, scope, reply_with(Reply::Put, respond)),
                 }
             }
@@ -703,7 +706,8 @@ impl Serve {
             && let (namespace, Some(site)) = namespace.split_site()
             && site.is_anchor()
         {
-            conversion::check_keys(self.0.coordinator.clone(), namespace, deadline).await?;
+            let is_forced = requested.safety_override != SafetyOverride::Nothing;
+            conversion::check_keys(self.0.clone(), namespace, is_forced, deadline).await?;
         }
         self.0.rebalancer.serve(request, deadline).await.map(Reply::Layout)
     }

@@ -10,8 +10,9 @@ use std::time::Duration;
 use dynamomini_common::env::{Backoff, pause, track};
 use dynamomini_model::types::Namespace;
 use dynamomini_placement::anchor;
-use dynamomini_placement::layout::Layout;
+use dynamomini_placement::catalog::Proposal;
 use dynamomini_placement::plan::Shortage;
+use dynamomini_placement::view::ClusterView;
 use dynamomini_wire::error::ServeError;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
@@ -27,6 +28,9 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Checks before a deadline that the keys of a namespace allow its conversion.
 pub type KeyCheck = Box<dyn Fn(Namespace, Instant) -> BoxFuture<'static, Result<(), ServeError>> + Send + Sync>;
+
+/// Counts the siblings of a namespace in which no new ones can arise. Fails with [`ServeError::Invalid`] if there are any.
+pub type FinalCheck = Box<dyn Fn(Namespace) -> BoxFuture<'static, Result<(), ServeError>> + Send + Sync>;
 
 /// Proposes the change until the namespaces are atomic, or until the catalog has replaced their configuration.
 pub fn run(
@@ -75,7 +79,9 @@ pub fn run(
                 continue;
             }
 
-            let convert = |layout: &Layout| anchor::make_atomic(view.info(), layout, namespace).apply(layout);
+            let convert = |view: &ClusterView| {
+                anchor::make_atomic(view.info(), view.layout(), namespace).apply(view.layout()).map(Proposal::from)
+            };
             // Another node may have made the same change first.
             match propose::change(&rebalancer, &change, convert, Instant::now() + TIMEOUT).await {
                 Err(_) if rebalancer.view().layout().last_placement().is_atomic(namespace) => {}

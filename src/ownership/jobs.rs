@@ -5,6 +5,7 @@ use std::sync::Arc;
 use dynamomini_common::env::track;
 use dynamomini_repair::recovery::{MISSED_COPY, looks_intact};
 
+use crate::convert::FinalCheck;
 use crate::{
     JoinRole, Rebalancer, absent, cleanup, copy, discard, exchange, handover, join, lead, lost_catalog, out_of_date,
     second_cluster,
@@ -31,8 +32,8 @@ fn may_have_lost_catalog(rebalancer: &Rebalancer) -> bool {
 }
 
 /// Starts the jobs. The join job runs only if `joining` is given.
-pub fn start(rebalancer: &Arc<Rebalancer>, joining: Option<JoinRole>) {
-    rebalancer.env.job("lead", lead::run(rebalancer.clone()));
+pub fn start(rebalancer: &Arc<Rebalancer>, joining: Option<JoinRole>, check_siblings: FinalCheck) {
+    rebalancer.env.job("lead", lead::run(rebalancer.clone(), check_siblings));
     rebalancer.env.job("copy", copy::run(rebalancer.clone()));
     rebalancer.env.job("cleanup", cleanup::run(rebalancer.clone()));
     rebalancer.env.job("handover", handover::run(rebalancer.clone()));

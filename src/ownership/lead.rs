@@ -18,11 +18,13 @@ use dynamomini_placement::layout;
 use dynamomini_placement::layout::{ChangeError, Layout, LeaderAction, LeaderView, Obstacle, Report, Stage};
 use dynamomini_placement::quorum::Quorum;
 use dynamomini_placement::view::ClusterView;
+use dynamomini_wire::error::ServeError;
 use dynamomini_wire::layout::LayoutRequest;
 use futures_util::future::join_all;
 use rand::RngExt;
 use tokio::time::Instant;
 
+use crate::convert::FinalCheck;
 use crate::{Rebalancer, absent, copy, propose, request_by_name};
 
 /// The polling interval during a change.
@@ -46,7 +48,7 @@ const ABSENCE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 const DECIDE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs the loop that leads changes and polls for newer layouts.
-pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
+pub(super) async fn run(rebalancer: Arc<Rebalancer>, check_siblings: FinalCheck) {
     let rebalancer = &rebalancer;
     let mut leader = Leader::default();
     // A layout may have been decided while this node was down, so the first poll follows shortly.
@@ -55,7 +57,7 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
     let mut linked = Vec::new();
 
     loop {
-        let is_idle = leader.step(rebalancer).await;
+        let is_idle = leader.step(rebalancer, &check_siblings).await;
         let pause = if is_idle { STABLE_INTERVAL } else { CHANGE_INTERVAL };
         let is_recent = |at: Instant| match is_idle {
             true => rebalancer.env.is_idle_since(at) && at.elapsed() < IDLE_REFRESH_INTERVAL,
@@ -109,7 +111,7 @@ struct Leader {
 
 impl Leader {
     /// Performs the next step if this node is the leader. Returns whether there is nothing to do for now.
-    async fn step(&mut self, rebalancer: &Arc<Rebalancer>) -> bool {
+    async fn step(&mut self, rebalancer: &Arc<Rebalancer>, check_siblings: &FinalCheck) -> bool {
         let view = rebalancer.view();
         let layout = view.layout();
         if layout.version != self.version {
@@ -150,7 +152,11 @@ impl Leader {
                 obstacles.retain(|obstacle| !(can_continue && matches!(obstacle, Obstacle::OwnerDown(_))));
                 rebalancer.ownership.set_obstacles(obstacles);
             }
-            LeaderAction::Advance(next) => advance(rebalancer, layout, *next).await,
+            LeaderAction::Advance(next) => {
+                if let Some(next) = check_conversions(rebalancer, &view, *next, check_siblings).await {
+                    advance(rebalancer, layout, next).await;
+                }
+            }
         }
         self.is_complete
     }
@@ -215,6 +221,38 @@ impl Leader {
         }))
         .await;
     }
+}
+
+/// Returns the layout to propose once a stage is complete: `next`, or one that withdraws a conversion which would discard
+/// siblings. Returns `None` if the siblings cannot be counted now.
+async fn check_conversions(
+    rebalancer: &Rebalancer,
+    view: &ClusterView,
+    next: Layout,
+    check_siblings: &FinalCheck,
+) -> Option<Layout> {
+    for (namespace, _) in view.namespaces().filter(|(namespace, _)| view.awaits_sibling_count(namespace)) {
+        let checked = tokio::select! {
+            biased;
+            _ = rebalancer.views.wait_until(|latest| latest.version() != view.version()) => return None,
+            checked = check_siblings(namespace.clone()) => checked,
+        };
+        match checked {
+            Ok(()) => {}
+            Err(ServeError::Invalid(reason)) => {
+                tracing::error!(%namespace, reason, "cancelling the conversion to an atomic namespace");
+                return view.layout().without_conversion(namespace);
+            }
+            Err(error) => {
+                let reason = format!("failed to count the siblings in namespace {namespace}: {error}");
+                tracing::info!(reason, "ownership change is stalled; will retry");
+                // Released clients cannot decode another kind of obstacle.
+                rebalancer.ownership.set_obstacles(vec![Obstacle::NoMajority(reason)]);
+                return None;
+            }
+        }
+    }
+    Some(next)
 }
 
 async fn advance(rebalancer: &Arc<Rebalancer>, from: &Layout, next: Layout) {

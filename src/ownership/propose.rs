@@ -70,7 +70,7 @@ pub(super) async fn join(
     requested: &Change,
     deadline: Instant,
 ) -> Result<Layout, ProposeError> {
-    change(rebalancer, requested, |current| requested.apply(current), deadline).await
+    change(rebalancer, requested, |view| requested.apply(view.layout()).map(Proposal::from), deadline).await
 }
 
 /// Proposes a change, and retries for as long as the previous change is still in its final stage. A dead member could
@@ -79,12 +79,12 @@ pub(super) async fn join(
 pub(super) async fn change(
     rebalancer: &Arc<Rebalancer>,
     requested: &Change,
-    make: impl Fn(&Layout) -> Result<Layout, ChangeError>,
+    make: impl Fn(&ClusterView) -> Result<Proposal, ChangeError>,
     deadline: Instant,
 ) -> Result<Layout, ProposeError> {
     let mut marked_dead = None;
     loop {
-        match (decide(rebalancer, &make, deadline).await, marked_dead.take()) {
+        match (agree(rebalancer, &make, deadline).await, marked_dead.take()) {
             (Err(ProposeError::Impossible(ChangeError::Busy)), before) if Instant::now() + BACKOFF_MIN < deadline => {
                 marked_dead = before
             }

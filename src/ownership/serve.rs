@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use dynamomini_placement::catalog::Proposal;
+use dynamomini_placement::catalog::{Catalog, Proposal};
 use dynamomini_placement::layout::{Change, ChangeError, Layout};
+use dynamomini_placement::view::ClusterView;
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::layout::{ChangeRequest, LayoutReply, LayoutRequest, SafetyOverride};
 use futures_util::future::BoxFuture;
@@ -84,5 +85,34 @@ async fn execute_change(
     if change_request.safety_override == SafetyOverride::NoMajority {
         return impose::impose(rebalancer, &change_request.change, make).await;
     }
-    propose::change(rebalancer, &change_request.change, make, deadline).await
+
+    let propose = |view: &ClusterView| with_choices(view, &change_request.change, !is_checked, make(view.layout()));
+    if matches!(change_request.change, Change::Copies { .. })
+        && propose(&rebalancer.view()).is_ok_and(|proposal| proposal.catalog.is_some())
+    {
+        let intact = rebalancer.await_intact_majority(deadline).await;
+        intact.map_err(|error| ProposeError::<ChangeError>::Undecided(error.to_string()))?;
+    }
+    propose::change(rebalancer, &change_request.change, propose, deadline).await
+}
+
+/// Returns the proposal for the result of a change, with a new catalog if the change is a choice that the catalog
+/// records. Such a choice counts even if the layout already has the requested state.
+fn with_choices(
+    view: &ClusterView,
+    change: &Change,
+    is_forced: bool,
+    result: Result<Layout, ChangeError>,
+) -> Result<Proposal, ChangeError> {
+    let layout = match &result {
+        Ok(layout) => layout.clone(),
+        Err(ChangeError::Nothing(_)) => Layout { version: view.version() + 1, ..view.layout().clone() },
+        Err(error) => return Err(error.clone()),
+    };
+    let choices = view.catalog().choices.after(change, is_forced, &layout);
+    if choices == view.catalog().choices {
+        return result.map(Proposal::from);
+    }
+    let catalog = Catalog { version: layout.version, choices, ..Catalog::clone(view.catalog()) };
+    Ok(Proposal { layout, catalog: Some(Arc::new(catalog)) })
 }

@@ -3,7 +3,7 @@
 //! The layout and the vote each have a file. The catalog is the last field of both, so it is
 //! written atomically with the layout that it belongs to. Older releases that do not support the catalog ignore this
 //! trailing field when they read a file, and omit it when they write a file. The catalog's quotas, keyspace
-//! events and out-of-date member follow in the same way.
+//! events, out-of-date member and choices follow in the same way.
 
 use std::io;
 use std::path::Path;
@@ -63,13 +63,13 @@ impl SavedVote {
 }
 
 fn serialize_catalog<S: Serializer>(catalog: &Arc<Catalog>, serializer: S) -> Result<S::Ok, S::Error> {
-    (catalog, &catalog.quotas, catalog.keyspace_events, catalog.out_of_date).serialize(serializer)
+    (catalog, &catalog.quotas, catalog.keyspace_events, catalog.out_of_date, &catalog.choices).serialize(serializer)
 }
 
 fn serialize_optional_catalog<S: Serializer>(catalog: &Option<Arc<Catalog>>, serializer: S) -> Result<S::Ok, S::Error> {
     catalog
         .as_ref()
-        .map(|catalog| (catalog, &catalog.quotas, catalog.keyspace_events, catalog.out_of_date))
+        .map(|catalog| (catalog, &catalog.quotas, catalog.keyspace_events, catalog.out_of_date, &catalog.choices))
         .serialize(serializer)
 }
 
@@ -82,8 +82,9 @@ fn take_optional<T: DeserializeOwned + Default>(bytes: &[u8]) -> Option<(T, &[u8
 fn with_trailers(catalog: Catalog, rest: &[u8]) -> Option<Arc<Catalog>> {
     let (quotas, rest) = take_optional(rest)?;
     let (keyspace_events, rest) = take_optional(rest)?;
-    let (out_of_date, _) = take_optional(rest)?;
-    Some(Arc::new(Catalog { quotas, keyspace_events, out_of_date, ..catalog }))
+    let (out_of_date, rest) = take_optional(rest)?;
+    let (choices, _) = take_optional(rest)?;
+    Some(Arc::new(Catalog { quotas, keyspace_events, out_of_date, choices, ..catalog }))
 }
 
 /// The guard of the write lock. `save` takes ownership of the guard, and the lock stays held until the file is written,
@@ -137,7 +138,8 @@ pub(super) async fn save<T: Serialize>(
 mod tests {
     use dynamomini_model::event_flags::EventFlags;
     use dynamomini_model::types::NodeId;
-    use dynamomini_placement::catalog::OutOfDate;
+    use dynamomini_placement::catalog::{Choices, OutOfDate};
+    use dynamomini_placement::layout::Change;
     use futures_util::FutureExt;
 
     use super::*;
@@ -158,7 +160,9 @@ mod tests {
     fn files_are_compatible_with_releases_without_a_catalog() {
         let keyspace_events = EventFlags::parse(b"Ex").unwrap();
         let out_of_date = Some(OutOfDate { member: NodeId(7), since: 4, is_returning: true });
-        let catalog = Arc::new(Catalog { version: 4, keyspace_events, out_of_date, ..Catalog::default() });
+        let one_copy = Change::Copies { namespace: Default::default(), n: 1 };
+        let choices = Choices::default().after(&one_copy, false, &Layout::default());
+        let catalog = Arc::new(Catalog { version: 4, keyspace_events, out_of_date, choices, ..Catalog::default() });
         let released = (Layout { version: 5, ..Layout::default() }, true, 3_u64, Some(Epoch(2)));
         let saved = SavedLayout::decode(&postcard::to_stdvec(&released).unwrap()).unwrap();
         assert_eq!((saved.layout.version, saved.copied_in, saved.catalog.version), (5, Some(Epoch(2)), 0));

@@ -9,12 +9,13 @@ use std::sync::{Arc, OnceLock};
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::{
-    Consistency, Copies, Invalid, Namespace, NamespacePolicy, NodeId, NodeName, PartitionId, Partitions, Site,
+    ConflictPolicy, Consistency, Copies, Invalid, Namespace, NamespacePolicy, NodeId, NodeName, PartitionId,
+    Partitions, Site,
 };
 
 use crate::catalog::Catalog;
 use crate::cluster_info::{ClusterInfo, MemberInfo, ring_member};
-use crate::layout::{Change, ChangeError, Layout, Placement};
+use crate::layout::{Change, ChangeError, Layout, Placement, Stage};
 use crate::limits;
 use crate::quorum::Quorum;
 use crate::ring::{PartitionCounts, Ring, RingError, RingMember};
@@ -191,15 +192,19 @@ impl ClusterView {
         let converting = info.layout.read_placement().anchors().map(|(name, _)| (name, Atomicity::Converting));
         let converted = info.layout.current.anchors().map(|(name, _)| (name, Atomicity::Atomic));
         let atomic: BTreeMap<Namespace, Atomicity> = converting.chain(converted).collect();
-        let with_total = |(name, policy): &(Namespace, NamespacePolicy)| {
-            let policy = policy.with_copies(rings[&read_factor(&info.layout, copies[name])].replicas());
-            (name.clone(), if atomic.get(name) == Some(&Atomicity::Atomic) { policy.as_atomic() } else { policy })
+        let policies = |count: fn(&Ring) -> u8| -> BTreeMap<Namespace, NamespacePolicy> {
+            let with_count = |(name, policy): &(Namespace, NamespacePolicy)| {
+                let policy = policy.with_copies(count(&rings[&read_factor(&info.layout, copies[name])]));
+                (name.clone(), if atomic.get(name) == Some(&Atomicity::Atomic) { policy.as_atomic() } else { policy })
+            };
+            info.namespaces.iter().map(with_count).collect()
         };
-        let namespaces: BTreeMap<Namespace, NamespacePolicy> = info.namespaces.iter().map(with_total).collect();
+        let namespaces = policies(Ring::replicas);
         let local_site = members.get(&ClusterHash::node_id(&info.node)).map(|member| member.zone.site());
         let sites = members.iter().map(|(node, member)| (*node, member.zone.site()));
         Ok(Self {
-            digest: digest(&hash, &info, &members, &namespaces),
+            // Clients compare their digest with that of a node, so all releases must hash the same counts.
+            digest: digest(&hash, &info, &members, &policies(Ring::target_replicas)),
             keyspaces: namespaces.keys().map(|name| (name.clone(), catalog.keyspace(name))).collect(),
             remote: sites.filter(|(_, site)| local_site.as_ref().is_some_and(|local| local != site)).collect(),
             without_sites: OnceLock::new(),
@@ -269,6 +274,17 @@ impl ClusterView {
         self.atomic.get(namespace).copied().unwrap_or(Atomicity::Ordinary)
     }
 
+    /// Checks whether a namespace is in the stage of its conversion at whose end its siblings are counted. Writes that
+    /// could add a sibling are rejected in this stage, so that the count is final.
+    #[doc(hidden)]
+    pub fn awaits_sibling_count(&self, namespace: &Namespace) -> bool {
+        let layout = self.layout();
+        layout.stage() == Some(Stage::Copying)
+            && layout.is_converting(namespace)
+            && self.policy(namespace).is_some_and(|policy| policy.conflict == ConflictPolicy::Siblings)
+            && !self.catalog.choices.is_forced(namespace, layout)
+    }
+
     /// Returns whether a namespace is atomic.
     pub fn is_atomic(&self, namespace: &Namespace) -> bool {
         self.atomicity(namespace) == Atomicity::Atomic
@@ -327,8 +343,8 @@ impl ClusterView {
         }
     }
 
-    /// Returns a namespace's policy, or `None` if the namespace is unknown. The policy has the replication factor that
-    /// is used for reads, summed over all sites.
+    /// Returns a namespace's policy, or `None` if the namespace is unknown. The policy has the number of copies that
+    /// serve reads, summed over all sites. It is below the replication factor while there are too few nodes.
     pub fn policy(&self, namespace: &Namespace) -> Option<&NamespacePolicy> {
         self.namespaces.get(namespace)
     }
@@ -518,7 +534,7 @@ fn digest(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::layout::{Next, Stage};
+    use crate::layout::Next;
 
     fn info(members: &[&str], node: &str) -> ClusterInfo {
         let member = |name: &&str| MemberInfo {
@@ -673,6 +689,19 @@ mod tests {
         // The node's configuration has N = 3.
         assert_eq!(view.overruled().collect::<Vec<_>>(), [(&namespace, 3, 5)]);
         assert_eq!(copying(6, 3, 3, None).overruled().count(), 0);
+    }
+
+    #[test]
+    fn quorums_count_only_the_copies_that_exist() {
+        for (nodes, copies) in [(1, 1), (2, 2), (3, 3), (4, 3)] {
+            let view = copying(nodes, 3, 3, None);
+            assert_eq!(view.policy(&Namespace::default()).unwrap().n, copies);
+            assert_eq!(view.ring_of(&Namespace::default()).unwrap().target_replicas(), 3);
+
+            // This is the digest that a client of release 0.5.0 computes.
+            let configured = view.info.namespaces.iter().cloned().collect();
+            assert_eq!(view.digest(), digest(&view.hash, &view.info, &view.members, &configured));
+        }
     }
 
     #[test]

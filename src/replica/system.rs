@@ -37,6 +37,9 @@ pub struct OwnCheckpoint {
     /// Whether the node was catching up only because its machine had crashed.
     #[serde(skip)]
     pub is_precaution: bool,
+    /// Whether the node was catching up after the loss of its whole store.
+    #[serde(skip)]
+    pub has_lost_store: bool,
 }
 
 fn storage_key(node: NodeId, kind: &[u8], suffix: &[u8]) -> StorageKey {
@@ -59,16 +62,17 @@ pub(super) fn own_checkpoint_key(node: NodeId) -> StorageKey {
 }
 
 /// Encodes the store's own checkpoint, followed by a byte which says that this release maintains the list of unvoted
-/// keys. Release 0.2.0 ignores that byte, and omits it when it records its own start after a downgrade. The last byte is
-/// [`OwnCheckpoint::is_precaution`].
+/// keys. Release 0.2.0 ignores that byte, and omits it when it records its own start after a downgrade. The last bytes are
+/// [`OwnCheckpoint::is_precaution`] and [`OwnCheckpoint::has_lost_store`].
 pub(super) fn encode_own_checkpoint(hash: &ClusterHash, own: OwnCheckpoint) -> Bytes {
-    encode(hash, &(own, true, own.is_precaution))
+    encode(hash, &(own, true, own.is_precaution, own.has_lost_store))
 }
 
 /// Decodes the store's own checkpoint. Returns `None` if it is corrupt.
 pub(super) fn decode_own_checkpoint(hash: &ClusterHash, stored: &[u8]) -> Option<OwnCheckpoint> {
     let is_precaution = decode::<(OwnCheckpoint, bool, bool)>(hash, stored).is_some_and(|(.., flag)| flag);
-    Some(OwnCheckpoint { is_precaution, ..decode(hash, stored)? })
+    let has_lost_store = decode::<(OwnCheckpoint, bool, bool, bool)>(hash, stored).is_some_and(|(.., flag)| flag);
+    Some(OwnCheckpoint { is_precaution, has_lost_store, ..decode(hash, stored)? })
 }
 
 /// Checks whether the process that stored this checkpoint has maintained the list of unvoted keys.
@@ -251,6 +255,7 @@ mod tests {
             epoch: Epoch(6),
             serving_reads: true,
             is_precaution: false,
+            has_lost_store: false,
         };
         assert!(!maintains_unvoted(&hash, &encode(&hash, &own)), "this is the format of 0.2.0");
         let stored = encode_own_checkpoint(&hash, own);

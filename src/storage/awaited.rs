@@ -2,7 +2,8 @@
 //!
 //! A node that may have lost data lists the members that it waits for in the file `awaited`, one name per line. To
 //! accept the loss, the operator renames that file to `abandoned`. The decision therefore covers only the listed
-//! members, and needs no free disk space. If that would not end the recovery, the node says why in the file
+//! members, and needs no free disk space. A node lists itself if its lost store had the only copy of some partitions.
+//! If that would not end the recovery, the node says why in the file
 //! `awaited-obstacle`. It removes all files when its recovery ends.
 
 use std::collections::BTreeSet;

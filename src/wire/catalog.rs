@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dynamomini_common::escape::escape;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::{Copies, Namespace, NamespacePolicy, NamespaceUsage, NodeName, Quota, RateLimit, Site};
 use dynamomini_placement::catalog::{Catalog, CatalogChange, CatalogError};
@@ -132,6 +133,45 @@ pub struct NamespaceInfo {
     /// Whether the namespace is atomic.
     #[serde(skip)]
     pub is_atomic: bool,
+}
+
+/// A count of the keys that would lose values in a namespace that keeps no siblings.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SiblingCount {
+    keys: u64,
+    /// The first key, escaped for display.
+    example: String,
+    /// Whether the count has ended before the last key.
+    pub is_partial: bool,
+}
+
+impl SiblingCount {
+    /// Counts a key if it has several live values.
+    pub fn add(&mut self, key: &[u8], values: usize) {
+        if values > 1 {
+            if self.keys == 0 {
+                self.example = escape(key);
+            }
+            self.keys += 1;
+        }
+    }
+
+    /// Describes the counted keys, or returns `None` if there are none.
+    pub fn describe(&self) -> Option<String> {
+        let at_least = if self.is_partial { "at least " } else { "" };
+        let noun = if self.keys == 1 { "key" } else { "keys" };
+        (self.keys > 0).then(|| format!("{at_least}{} {noun} with siblings, such as '{}'", self.keys, self.example))
+    }
+
+    /// Returns the reason why a namespace with these keys must keep its siblings, or `None` if there are no such keys.
+    pub fn objection(&self, namespace: &Namespace) -> Option<String> {
+        Some(format!(
+            "namespace {namespace} has {}, and would keep only the latest value of each; list them with `dynamomini \
+             scan --namespace {namespace} --values --json | jq 'select(.siblings | length > 1)'` and write a merged value \
+             to each with `dynamomini set`, or discard the other values with `dynamomini namespace set --force`",
+            self.describe()?
+        ))
+    }
 }
 
 /// Returns the error message for a catalog request that is rejected because `members` still run a release that does not

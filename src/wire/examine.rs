@@ -107,6 +107,10 @@ pub struct NodeDetails {
     /// The nodes that have put off their automatic join, each with the reason. This is an optional field too.
     #[serde(skip)]
     pub held_joins: Vec<(NodeName, String)>,
+    /// The namespaces that aim for fewer than three copies, although the node knows of no operator who has chosen that.
+    /// This is an optional field too.
+    #[serde(skip)]
+    pub unchosen_copies: Vec<Namespace>,
     /// While the node evicts keys for lack of memory, the number of live keys that it holds in caches. This is an
     /// optional field too.
     #[serde(skip)]

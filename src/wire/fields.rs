@@ -64,6 +64,9 @@ const DETAILS_CLIENT_CERTIFICATES: u16 = 55;
 const BUNDLE_TERM: u16 = 56;
 const ACCEPT_DELTA: u16 = 57;
 const GET_SLOPPY: u16 = 70;
+const CATALOG_CHOICES: u16 = 71;
+const SETTINGS_DISCARD_SIBLINGS: u16 = 72;
+const DETAILS_UNCHOSEN_COPIES: u16 = 73;
 
 /// An optional field with a value other than its default.
 #[derive(Debug, Serialize, Deserialize)]
@@ -135,6 +138,11 @@ impl Fields {
         if out_of_date != catalog.out_of_date {
             Arc::make_mut(catalog).out_of_date = out_of_date;
         }
+        let mut choices = catalog.choices.clone();
+        self.field(CATALOG_CHOICES, 0, &mut choices)?;
+        if choices != catalog.choices {
+            Arc::make_mut(catalog).choices = choices;
+        }
         Ok(())
     }
 }
@@ -186,6 +194,7 @@ impl Message for Traced {
                 fields.field(SETTINGS_MAX_KEYS, 0, &mut settings.max_keys)?;
                 fields.field(SETTINGS_MAX_BYTES, 0, &mut settings.max_bytes)?;
                 fields.field(SETTINGS_ATOMIC, 0, &mut settings.atomic)?;
+                fields.field(SETTINGS_DISCARD_SIBLINGS, 0, &mut settings.discard_siblings)?;
                 fields.field(SETTINGS_EVICTION, 0, &mut settings.eviction)
             }
             request => request.as_write_mut().map_or(Ok(()), |put| fields.field(PUT_ATTEMPT, 0, &mut put.attempt)),
@@ -229,6 +238,7 @@ impl Message for Reply {
                 fields.field(DETAILS_LINKS, 0, &mut details.links)?;
                 fields.field(DETAILS_CLIENT_CERTIFICATES, 0, &mut details.client_certificates)?;
                 fields.field(DETAILS_HELD_JOINS, 0, &mut details.held_joins)?;
+                fields.field(DETAILS_UNCHOSEN_COPIES, 0, &mut details.unchosen_copies)?;
                 fields.field(DETAILS_TIGHT_QUOTAS, 0, &mut details.tight_quotas)
             }
             Self::Examined(ExamineReply::Key(state)) => {

@@ -409,3 +409,27 @@ async fn import_and_backup_explain_and_outlast_an_outage() {
     }
     client.close().await;
 }
+
+#[tokio::test]
+async fn siblings_are_discarded_only_with_force() {
+    let cluster = Cluster::start(&[&["--nodes", "1", "--storage", "memory"], &PARTITIONS[..]].concat()).await;
+    let path = |name: &str| cluster.dir().join(name).to_str().unwrap().to_owned();
+    let backups = path("backups");
+    let export = path("export.jsonl");
+    for item in ["milk", "bread"] {
+        cli(&cluster, &["put", "cart:7", item]).await;
+    }
+    cli(&cluster, &["backup", "create", &backups]).await;
+    cli(&cluster, &["export", &export]).await;
+
+    let expected = "1 key with siblings, such as 'cart:7'";
+    let convert = ["namespace", "set", "default", "--atomic", "true"];
+    let restore = ["backup", "restore", &backups, "--replace", "--yes"];
+    for command in [&convert[..], &restore] {
+        let rejected = try_cli(&cluster, command).await;
+        let text = format!("{}{}", String::from_utf8_lossy(&rejected.stdout), stderr(&rejected));
+        assert!(!rejected.status.success() && text.contains(expected), "{command:?}: {text}");
+        cli(&cluster, &[command, &["--force"]].concat()).await;
+    }
+    assert_eq!(try_cli(&cluster, &["import", &export]).await.status.code(), Some(1));
+}

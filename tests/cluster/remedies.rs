@@ -111,6 +111,19 @@ async fn levels_and_replica_count_are_lowered() {
     wait_until_healthy(&cluster).await;
 }
 
+/// Release 0.5.0 configured N = 1 for a cluster with one founding member.
+#[tokio::test]
+async fn few_copies_are_confirmed_or_raised() {
+    let flags = ["--nodes", "1", "--", "--set=cluster.partitions=16", "--set=namespaces.default.n=1"];
+    let mut cluster = Cluster::start(&flags).await;
+    cli(&cluster, "namespace create cache").await;
+    add_node(&mut cluster, &[]).await;
+    wait_for(&cluster, "few_copies", "copies NAME 3").await;
+
+    assert_eq!(cli(&cluster, "namespace set cache -n 1").await["changed"], true);
+    follow(&cluster, "few_copies", "cluster copies default", &[]).await;
+}
+
 #[tokio::test]
 async fn quota_is_raised() {
     let cluster = start(&["--nodes", "1"]).await;

@@ -155,7 +155,9 @@ fn has_bridges(log: &Path) -> bool {
 /// The cleaner releases files between those with cold data. The only node would serve no reads if it suspected a loss.
 #[tokio::test]
 async fn previous_release_reads_a_log_with_bridges() {
-    let mut cluster = Cluster::start(&[&["--nodes", "1"][..], &SETTINGS].concat()).await;
+    // The previous release has no quorum with fewer nodes than half of N.
+    let flags = [&["--nodes", "1"][..], &SETTINGS, &["--set=namespaces.default.n=1"]].concat();
+    let mut cluster = Cluster::start(&flags).await;
     let cold = |number: u8| vec![number; 60_000];
     let client = cluster.client().await;
     for number in 0..50 {

@@ -37,6 +37,7 @@ mod clocks;
 mod cold_start;
 mod congestion;
 mod consistency;
+mod conversion;
 mod cost;
 mod dedup;
 mod duplex;

@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use dynamomini_backup::reader::{BackupReader, ReadOptions};
-use dynamomini_backup::restore::{RestoreEvent, RestoreReport, Selection, atomic_targets, restore};
+use dynamomini_backup::restore::{
+    RestoreEvent, RestoreReport, Selection, atomic_targets, check_siblings, restore, single_valued_targets,
+};
 use dynamomini_common::env::{Env, millis};
 use dynamomini_common::escape::join;
 use dynamomini_model::types::Namespace;
@@ -56,7 +58,8 @@ pub(super) struct Args {
     #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
     prefix: String,
     /// Skip corrupt data instead of failing. If part of an incremental backup is unreadable, the keys in that part are
-    /// restored from earlier backups.
+    /// restored from earlier backups. Also restore keys with siblings into an atomic or last-write-wins namespace, which
+    /// keeps only the latest value.
     #[arg(long)]
     force: bool,
     /// Also restore keys that appear to have been deleted since the backup. Use this if some keys were lost on all of
@@ -108,6 +111,12 @@ impl Args {
 
         let (report, elapsed) = connect.run(context, async |client, config| {
             let atomic = atomic_targets(client, &reader.metadata, &selection.prefix)?;
+            let single_valued = single_valued_targets(client, &reader.metadata);
+            if !force && !single_valued.is_empty() && can_read_twice(&path) {
+                let reader = BackupReader::open(&path, options)?;
+                check_siblings(reader, &single_valued, &selection.prefix, context.env.wall_ms())
+                    .context("nothing was restored")?;
+            }
             if replace && !atomic.is_empty() {
                 check_readable(&path, options).context("nothing was restored")?;
                 if !yes {
@@ -199,11 +208,16 @@ fn explain_interruption(env: &Env, locked: &[Namespace]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Reads a whole backup, so that corruption is found before any key is deleted. A pipe can be read only once.
+/// Reads a whole backup, so that corruption is found before any key is deleted.
 fn check_readable(path: &Path, options: ReadOptions<'_>) -> anyhow::Result<()> {
-    if path != Path::new("-") && (path.is_dir() || path.is_file()) {
+    if can_read_twice(path) {
         let mut reader = BackupReader::open(path, options)?;
         while reader.next_record(b"")?.is_some() {}
     }
     Ok(())
+}
+
+/// Checks whether a backup is a directory or a file, and not a pipe.
+fn can_read_twice(path: &Path) -> bool {
+    path != Path::new("-") && (path.is_dir() || path.is_file())
 }

@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
-use dynamomini_client::{Client, ClientError};
-use dynamomini_model::types::Namespace;
-use dynamomini_placement::layout::{Change, Layout};
+use dynamomini_client::{Client, ClientError, ScanOptions};
+use dynamomini_model::types::{ConflictPolicy, Consistency, Namespace};
+use dynamomini_placement::layout::{Change, ChangeError, Layout};
 use dynamomini_placement::plan::Plan;
+use dynamomini_wire::catalog::SiblingCount;
 use dynamomini_wire::layout::SafetyOverride;
+use dynamomini_wire::rpc::ServeError;
 use serde_json::{Value, json};
 
 use crate::cluster::command::{ApplyFlags, ChangeCommand, ChangeRequest, PlanFlags};
@@ -49,9 +51,48 @@ pub(super) fn run(context: &Context, command: ChangeCommand<ApplyFlags>) -> anyh
         "this command changes data ownership (preview it with `dynamomini cluster plan`)",
     )?;
     run_with_consensus_timeout(context, connect, async |client| {
+        if let ChangeRequest::Copies(namespace, n) = &request
+            && confirm_copies(client, namespace, *n).await?
+        {
+            let object = json!({"namespace": namespace, "n": n, "confirmed": true});
+            return context.output.print(&object, |_| format!("namespace {namespace} keeps N = {n}"));
+        }
         let started = StartedChange::start(context, client, &request, flags.yes, flags.force_level()).await?;
         started.finish(context, client, flags.waiting, json!({})).await
     })
+}
+
+/// Records that a replication factor below the default is intended, if the namespace already has that factor. Returns
+/// whether this was not yet recorded.
+pub(crate) async fn confirm_copies(client: &Client, namespace: &Namespace, n: u8) -> anyhow::Result<bool> {
+    let change = Change::Copies { namespace: namespace.clone(), n };
+    let view = client.refresh().await?;
+    let layout = view.layout().completed().unwrap_or_else(|| view.layout().clone());
+    let Err(unchanged @ ChangeError::Nothing(_)) = change.apply(&layout) else { return Ok(false) };
+    let choices = client.catalog().await?.choices.clone();
+    if choices.after(&change, false, &layout) == choices {
+        return Ok(false);
+    }
+    match client.change_layout(change, SafetyOverride::Nothing).await {
+        Ok(_) => Ok(true),
+        // Another request was first, or the node runs a release that records no choices.
+        Err(ClientError::Rejected(ServeError::Invalid(reason))) if reason == unchanged.to_string() => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Returns the reason why a namespace must not become atomic, if some of its keys have siblings.
+pub(crate) async fn sibling_objection(client: &Client, namespace: &Namespace) -> Result<Option<String>, ClientError> {
+    if client.view().policy(namespace).is_none_or(|policy| policy.conflict != ConflictPolicy::Siblings) {
+        return Ok(None);
+    }
+    let mut count = SiblingCount::default();
+    let options = ScanOptions::default().keys_only(true).r(Consistency::Quorum);
+    let mut scan = client.in_namespace(namespace.clone()).scan("", options);
+    while let Some((key, found)) = scan.next().await? {
+        count.add(&key, found.siblings.len());
+    }
+    Ok(count.objection(namespace))
 }
 
 /// Like [`Connect::run`], with a request timeout that leaves a majority enough time to agree.
@@ -206,6 +247,13 @@ async fn build_plan(
     }
     let mut plan = Plan::new(&snapshot.view, &change, &snapshot.observations)?;
     plan.notes.extend(note);
+    // The nodes count the siblings too. The plan lists them so that `--force` for another danger does not hide them.
+    if let ChangeRequest::Atomic(namespace) = request {
+        match sibling_objection(client, namespace).await {
+            Ok(objection) => plan.dangers.extend(objection),
+            Err(error) => plan.dangers.push(format!("failed to count the keys with siblings: {error}")),
+        }
+    }
     Ok((snapshot, change, plan))
 }
 

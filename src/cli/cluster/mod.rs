@@ -11,7 +11,7 @@ mod show;
 mod snapshot;
 mod wait;
 
-pub(super) use change::{StartedChange, run_with_consensus_timeout};
+pub(super) use change::{StartedChange, confirm_copies, run_with_consensus_timeout, sibling_objection};
 use clap::Subcommand;
 pub(crate) use wait::wait;
 

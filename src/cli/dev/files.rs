@@ -124,8 +124,10 @@ fn node_table(paths: &ClusterPaths, spec: &Spec, ports: &Ports, index: u16, valu
     for (key, number) in shared_machine_defaults(spec.total()) {
         set(&mut table, key, integer(number));
     }
-    // Cap N at the number of nodes, or no quorum could be reached.
-    set(&mut table, "namespaces.default.n", integer(u64::from(spec.nodes.min(provision::REPLICAS.into()))));
+    // A development cluster is this small on purpose.
+    if spec.nodes < dynamomini_common::limits::REPLICAS_DEFAULT.into() {
+        set(&mut table, "doctor.accepted", dynamomini_doctor::Kind::ReplicasMissing.as_str().into());
+    }
     set(&mut table, "gossip.preset", "local".into());
     if spec.atomic {
         set(&mut table, "namespaces.default.atomic", true.into());

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use dynamomini_common::limits::REPLICAS_DEFAULT;
+
 use crate::init::plan::{NewNode, Plan, SharedSettings, Storage};
 use crate::provision::toml_string;
 use crate::{limits, provision};
@@ -78,7 +80,9 @@ fn listeners(settings: &SharedSettings) -> String {
 
 /// Returns the settings that later nodes learn from their seeds.
 fn founding_settings(plan: &Plan) -> String {
-    let mut text = format!("\n[namespaces.default]\n# The replicas of a key in each site.\nn = {}\n", plan.replicas());
+    let mut text = "\n[namespaces.default]\n".to_owned();
+    text +=
+        &format!("# The replicas of a key in each site, once the site has that many nodes.\nn = {REPLICAS_DEFAULT}\n");
     if plan.settings.atomic {
         text += "# The other Redis databases inherit this setting.\natomic = true\n";
     }

@@ -2,13 +2,14 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use dynamomini_common::limits::REPLICAS_DEFAULT;
 use dynamomini_config::settings::{sentinel_name, zone_in_site};
 use dynamomini_model::types::{ClusterName, Invalid, Namespace, NodeName, Site, Zone};
 use dynamomini_placement::layout::{Placement, Role};
 use serde::{Deserialize, Serialize};
 
 use crate::init::host::Host;
-use crate::{Usage, limits, provision};
+use crate::{Usage, limits};
 
 /// The default port for Redis clients.
 const REDIS_PORT: u16 = 6379;
@@ -200,17 +201,10 @@ impl Plan {
         self.existing.is_empty()
     }
 
-    /// Returns the replication factor of a new cluster. With more replicas than nodes, no quorum could be reached.
-    pub(super) fn replicas(&self) -> u8 {
-        let site_size = |node: &NewNode| self.nodes.iter().filter(|other| other.site == node.site).count();
-        let largest = self.nodes.iter().map(site_size).max().unwrap_or(1);
-        u8::try_from(largest).unwrap_or(u8::MAX).min(provision::REPLICAS)
-    }
-
     /// Applies the limits on sites that a node would otherwise report when it starts.
     fn check_sites(&self) -> anyhow::Result<()> {
         let mut placement = Placement::default();
-        placement.copies.insert(Namespace::default(), self.replicas());
+        placement.copies.insert(Namespace::default(), REPLICAS_DEFAULT);
         for node in &self.nodes {
             let zone = node.zone.clone().map_or_else(|| "default".parse(), Ok)?;
             let zone = zone.in_site(&node.site.clone().unwrap_or_default())?;

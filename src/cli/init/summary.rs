@@ -3,13 +3,14 @@
 use std::fmt;
 use std::path::Path;
 
+use dynamomini_common::limits::REPLICAS_DEFAULT;
 use dynamomini_transport::certs::authority::{CA_CERT, CA_KEY};
 use serde::Serialize;
 
 use crate::init::directory::{CLIENT_CONFIG, PASSWORD, REDIS_USER};
 use crate::init::plan::{NewNode, Plan, Storage};
 use crate::program::shell_quote;
-use crate::{output, program, provision};
+use crate::{output, program};
 
 /// The result of a run. The field names appear in the JSON output, and must not change.
 #[derive(Debug, Serialize)]
@@ -69,11 +70,11 @@ impl Summary {
         let mut notes = Vec::new();
         if plan.is_new_cluster() {
             notes.push(format!("Keep {} secret, and do not copy it to the hosts.", path(CA_KEY)));
-            if plan.replicas() < provision::REPLICAS {
-                let replicas = output::count(plan.replicas().into(), "replica");
+            if plan.nodes.len() < usize::from(REPLICAS_DEFAULT) {
+                let replicas = output::count(plan.nodes.len() as u64, "replica");
                 notes.push(format!(
-                    "A key has only {replicas} per site, so the loss of one host can stop the cluster. After adding \
-                     hosts, run `cluster copies`."
+                    "A key has only {replicas}, so the loss of one host stops the cluster. Each host that you add \
+                     gets another replica, until there are {REPLICAS_DEFAULT}."
                 ));
             }
             if let Some(name) = &settings.sentinel {

@@ -54,7 +54,7 @@ const NODE_SETTINGS: &[Setting] = &[
     Setting::new("storage.redis.connect_timeout_ms", Kind::Millis(10, 60_000), Value("1000"), "Timeout for connecting to Redis."),
     Setting::new("storage.redis.response_timeout_ms", Kind::Millis(10, 60_000), Value("2000"), "Timeout for a response from Redis."),
     Setting::new("storage.redis.prefix", Kind::Text(any_text, "text"), Value("dm:"), "Prefix of all keys that the node stores in Redis."),
-    Setting::new("namespaces.default.n", Kind::Integer(1, limits::REPLICAS_MAX as u64), Value("3"), "Initial number of replicas of each key in each site. Use `cluster copies` to change it later."),
+    Setting::new("namespaces.default.n", Kind::Integer(1, limits::REPLICAS_MAX as u64), Value("3"), "Initial number of replicas of each key in each site. A site with fewer nodes gains the replicas as it grows. Use `cluster copies` to change it later."),
     Setting::new("namespaces.default.r", Kind::Consistency, Value("quorum"), "Number of replicas that must respond to a read; at most N."),
     Setting::new("namespaces.default.w", Kind::Consistency, Value("quorum"), "Number of replicas that must store a write before it is acknowledged; at most N."),
     Setting::new("namespaces.default.conflict", Kind::Choice(&["siblings", "last-write-wins"]), Value("siblings"), "How concurrent writes to a key are resolved: siblings (keep all values) or last-write-wins (keep the latest)."),

@@ -169,7 +169,9 @@ fn warns_about_too_few_members() {
     assert!(warnings("")[0].contains("this node forms a single-node cluster"));
     let member = |name: &str, port| format!("[[members]]\nname = \"{name}\"\nquic = \"h:{port}\"\n");
     let two = member("n1", 1) + &member("n2", 2);
-    assert!(warnings(&two)[0].contains("the replication factor is 3, but the member count is 2"));
+    assert_eq!(warnings(&two), [""; 0], "a small cluster gains the default number of copies as it grows");
+    let raised = format!("[namespaces.default]\nn = 5\n{two}");
+    assert!(warnings(&raised)[0].contains("the replication factor is 5, but the member count is 2"));
     assert_eq!(warnings(&(two + &member("n3", 3))), [""; 0]);
 }
 

@@ -449,8 +449,8 @@ impl fmt::Display for Copies {
 /// The replication, conflict and expiry settings of a namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamespacePolicy {
-    /// The replication factor: the number of copies of each key. A configuration gives the number for each site, and a
-    /// cluster view reports the total over all sites.
+    /// The replication factor: the number of copies of each key. A configuration gives the target for each site, and a
+    /// cluster view reports the copies that exist in all sites together.
     pub n: u8,
     /// The default number of replicas that must respond to a read.
     pub r: Consistency,
@@ -496,7 +496,7 @@ impl NamespacePolicy {
 impl Default for NamespacePolicy {
     fn default() -> Self {
         Self {
-            n: 3,
+            n: limits::REPLICAS_DEFAULT,
             r: Consistency::Quorum,
             w: Consistency::Quorum,
             conflict: ConflictPolicy::Siblings,

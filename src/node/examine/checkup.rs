@@ -88,6 +88,7 @@ pub(super) async fn details(core: &Core) -> NodeDetails {
         links: core.peers.links(&view),
         client_certificates: client_certificates(core),
         held_joins: core.rebalancer.held_joins(),
+        unchosen_copies: view.catalog().choices.unchosen_copies(view.info(), &core.founding_layout),
         catalog_version: Some(view.catalog().version),
         crl_problems: crl_problems(&core.peers.endpoint().trust().material(), core.env.host_ms()),
         accepted_findings: core.process.accepted_findings.iter().map(|kind| kind.as_str().to_owned()).collect(),

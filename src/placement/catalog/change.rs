@@ -90,13 +90,13 @@ impl CatalogChange {
         Ok(Proposal { layout, catalog: Some(Arc::new(catalog)) })
     }
 
-    /// Checks whether the change has a setting that release 0.2.0 does not support: a quota, an eviction policy or
-    /// atomicity.
+    /// Checks whether the change has a setting that is sent as an optional field, which release 0.2.0 does not
+    /// support.
     pub fn needs_protocol_4(&self) -> bool {
         let (Self::CreateNamespace { settings, .. } | Self::AlterNamespace { settings, .. }) = self else {
             return false;
         };
-        settings.has_quota() || settings.atomic.is_some()
+        settings.has_quota() || settings.atomic.is_some() || settings.discard_siblings
     }
 
     /// Returns a short description for logs.
@@ -143,7 +143,7 @@ impl Draft<'_> {
             return Err(CatalogError::Limit(text));
         }
         let owners = self.layout.last_placement().roles.values().filter(|role| role.weight > 0).count();
-        if usize::from(n) > owners {
+        if usize::from(n) > owners && n > limits::REPLICAS_DEFAULT {
             let text = format!("N = {n} exceeds the number of nodes that own data, which is {owners}");
             return Err(CatalogError::Invalid(text));
         }
@@ -193,6 +193,9 @@ impl Draft<'_> {
             return Err(CatalogError::Limit(format!("the cluster has reached the limit of {max} namespaces")));
         }
 
+        if n.is_some() || self.catalog.choices.has_copies(like, policy.n) {
+            self.catalog.choices.choose_copies(namespace, policy.n);
+        }
         let keyspace = Keyspace::created(namespace, self.catalog.version);
         self.catalog.namespaces.insert(namespace.clone(), NamespaceEntry { keyspace, policy, rate_limit });
         self.set_quota(namespace, quota);
@@ -210,7 +213,12 @@ impl Draft<'_> {
         let quota = settings.applied_to_quota(self.catalog.quota(namespace))?;
         let limits = (self.catalog.rate_limit(namespace), self.catalog.quota(namespace));
         let converts = self.set_atomic(namespace, settings.atomic)?;
-        let is_unchanged = entry.policy == before && limits == (rate_limit, quota) && !converts;
+        let choices = self.catalog.choices.clone();
+        if settings.atomic == Some(true) && settings.discard_siblings {
+            self.catalog.choices.force(namespace, &self.layout);
+        }
+        let is_unchanged =
+            entry.policy == before && limits == (rate_limit, quota) && !converts && choices == self.catalog.choices;
         if is_unchanged && self.catalog.namespaces.contains_key(namespace) {
             return Err(CatalogError::NoChange(format!("namespace {namespace} already has these settings")));
         }
@@ -265,6 +273,7 @@ impl Draft<'_> {
         self.remove_copies(namespace);
         self.catalog.namespaces.remove(namespace);
         self.catalog.quotas.remove(namespace);
+        self.catalog.choices.remove(namespace);
         self.catalog.dropped.insert(keyspace, self.catalog.version);
         Ok(())
     }

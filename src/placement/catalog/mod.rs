@@ -5,6 +5,7 @@
 //! they do on any other layout change. `docs/design/catalog.md` describes the design.
 
 mod change;
+mod choices;
 mod error;
 pub mod revocations;
 mod settings;
@@ -13,6 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use change::CatalogChange;
+pub use choices::Choices;
 use dynamomini_model::event_flags::EventFlags;
 use dynamomini_model::keyspace;
 use dynamomini_model::keyspace::Keyspace;
@@ -46,6 +48,9 @@ pub struct Catalog {
     /// The member whose records the others do not accept. This field follows the keyspace events.
     #[serde(skip)]
     pub out_of_date: Option<OutOfDate>,
+    /// The risks that an operator has accepted. This field follows the out-of-date member.
+    #[serde(skip)]
+    pub choices: Choices,
 }
 
 /// A member that may have missed a garbage collection (see `docs/design/absent-members.md`).

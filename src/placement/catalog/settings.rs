@@ -44,6 +44,10 @@ pub struct NamespaceSettings {
     /// an ownership change, and cannot become ordinary again.
     #[serde(skip)]
     pub atomic: Option<bool>,
+    /// Whether a namespace may become atomic or last-write-wins although some keys have siblings. Those keys then keep
+    /// only their latest value. This is not a setting of the namespace, and applies only to this change.
+    #[serde(skip)]
+    pub discard_siblings: bool,
 }
 
 impl NamespaceSettings {
@@ -124,6 +128,7 @@ impl fmt::Display for NamespaceSettings {
             ("max_bytes", self.max_bytes.map(rate)),
             ("eviction", self.eviction.map(|eviction| eviction.to_string())),
             ("atomic", self.atomic.map(|atomic| atomic.to_string())),
+            ("discard_siblings", self.discard_siblings.then(|| true.to_string())),
         ];
         values.iter().try_for_each(|(name, value)| value.iter().try_for_each(|value| write!(f, " {name}={value}")))
     }

@@ -38,7 +38,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub use advance::{LeaderAction, LeaderView, Obstacle, Report, advance};
 pub use change::{Change, ChangeError};
 use dynamomini_common::limits;
-use dynamomini_model::types::{Copies, Namespace, NodeId, NodeName, Partitions};
+use dynamomini_model::types::{Copies, Namespace, NodeId, NodeName, Partitions, Site};
 pub use placement::{Placement, Role, Roles};
 use serde::{Deserialize, Serialize};
 pub use vote::{Ballot, Prepared, Vote, VoteRejection};
@@ -169,6 +169,22 @@ impl Layout {
     /// Returns the stage of the change in progress.
     pub fn stage(&self) -> Option<Stage> {
         self.next.as_ref().map(|next| next.stage)
+    }
+
+    /// Checks whether the change in progress makes a namespace atomic.
+    #[doc(hidden)]
+    pub fn is_converting(&self, namespace: &Namespace) -> bool {
+        self.last_placement().is_atomic(namespace) && !self.current.is_atomic(namespace)
+    }
+
+    /// Returns the next version, in which a namespace stays ordinary. The rest of the change in progress starts over.
+    /// Returns `None` unless that change converts the namespace and can still be cancelled.
+    #[doc(hidden)]
+    pub fn without_conversion(&self, namespace: &Namespace) -> Option<Self> {
+        let mut next = self.next.clone().filter(|_| self.is_converting(namespace) && !self.reads_next())?;
+        next.placement.copies.remove(&namespace.in_site(&Site::anchor()));
+        next.stage = Stage::Spreading;
+        Some(self.followed_by((next.placement != self.current).then_some(next)))
     }
 
     /// Validates a layout from an external source: each placement must have members and respect all limits.

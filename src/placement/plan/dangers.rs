@@ -6,6 +6,7 @@ use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::{Consistency, Copies, Namespace, NamespacePolicy, NodeId, NodeName};
 
 use crate::layout::{Change, Layout};
+use crate::limits;
 use crate::plan::{NodePlan, Observations, Plan, ZonePlan};
 use crate::quorum::Quorum;
 use crate::ring::Ring;
@@ -225,16 +226,18 @@ fn check_node_counts(plan: &Plan, view: &ClusterView) -> Vec<String> {
         return check_site_sizes(view);
     }
 
-    let max_factor = |of: fn(Copies) -> u8| plan.rings.iter().map(|ring| of(ring.copies)).max().map_or(1, usize::from);
-    let factor_before = max_factor(|copies| copies.now);
-    let factor_after = max_factor(|copies| copies.next);
+    let max_factor = |ring_of: &dyn Fn(Copies) -> Option<u8>| view.all_copies().filter_map(ring_of).max().unwrap_or(1);
+    let factor_before = max_factor(&|copies| view.ring(copies).map(Ring::target_replicas));
+    let factor_after = max_factor(&|copies| view.other_ring(copies).or(view.ring(copies)).map(Ring::target_replicas));
+    let exceeds_default = factor_after > factor_before.max(limits::REPLICAS_DEFAULT);
+    let factor_after = usize::from(factor_after);
     let owners = |after: bool| {
         let weight = |node: &NodePlan| if after { node.weight.1 } else { node.weight.0 };
         plan.nodes.iter().filter(|node| weight(node).is_some_and(|weight| weight > 0)).count()
     };
     let mut dangers = Vec::new();
     let (before, after) = (owners(false), owners(true));
-    if after < factor_after && (after < before || factor_after > factor_before) {
+    if after < factor_after && (after < before || exceeds_default) {
         dangers.push(format!("there would be {after} nodes for {factor_after} copies of each key"));
     }
     let zones = |of: fn(&ZonePlan) -> usize| plan.zones.iter().filter(|zone| of(zone) > 0).count();
@@ -260,7 +263,7 @@ fn check_site_sizes(view: &ClusterView) -> Vec<String> {
         let after = sizes.get(&site).copied().unwrap_or(0);
         for (name, policy) in &view.info().namespaces {
             let [now, wanted] = [current, next].map(|placement| placement.site_copies(name, policy.n).of(&site));
-            if after < usize::from(wanted) && (after < before || wanted > now) {
+            if after < usize::from(wanted) && (after < before || wanted > now.max(limits::REPLICAS_DEFAULT)) {
                 dangers.push(format!(
                     "site {site} would have {after} nodes for {wanted} copies of namespace {name}; to shrink or remove \
                      the site, first lower that number with `cluster copies {name} N --site {site}`"

@@ -207,13 +207,9 @@ impl Ring {
             lists.fill(owners);
         }
 
-        // With several sites, only the copies that exist are counted. Otherwise the first node of a new site would
-        // raise every majority by the copies that the site cannot hold yet.
-        let replicas = match &sites[..] {
-            [] => copies.default,
-            [only] => copies.of(&only.site),
-            _ => u8::try_from(width).unwrap_or(u8::MAX),
-        };
+        // Only the copies that exist are counted, so that a small cluster or site has a majority. A join that adds a copy
+        // raises the majority through the joint quorums of its ownership change.
+        let replicas = if width == 0 { copies.default } else { u8::try_from(width).unwrap_or(u8::MAX) };
         let owners = lists.concat();
         Ok(Self { hash, counts, partitions: counts.placed, copies, replicas, sites, members, width, owners })
     }
@@ -289,10 +285,20 @@ impl Ring {
         self.sites.iter().any(|span| span.site == *site)
     }
 
-    /// Returns the replica count, summed over all sites. In a single site, preference lists are shorter if fewer
-    /// members have a nonzero weight.
+    /// Returns the number of copies that exist, summed over all sites. A site has at most one copy on each member with
+    /// a nonzero weight.
     pub fn replicas(&self) -> u8 {
         self.replicas
+    }
+
+    /// Returns the number of copies that a ring in a single site has once there are enough members. With several sites,
+    /// this equals [`Self::replicas`], because a small site may be meant only to break ties.
+    #[doc(hidden)]
+    pub fn target_replicas(&self) -> u8 {
+        match &self.sites[..] {
+            [only] => self.copies.of(&only.site),
+            _ => self.replicas,
+        }
     }
 
     /// Returns all members, ordered by seat.

@@ -3,6 +3,8 @@
 //! A member that does not respond may hold the only remaining copy of an acknowledged write, so no timeout ends the
 //! wait. It ends when the member responds, when the layout declares the member dead, or when an operator abandons the
 //! member with `dynamomini accept-loss`.
+//!
+//! A node that has lost the only copy of some partitions waits for the same command. It then lists itself as awaited.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,6 +18,7 @@ use dynamomini_gossip::members::peers::CallOptions;
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::{NodeId, NodeName};
+use dynamomini_replica::locator::Owners;
 use dynamomini_replica::read_gate::{ReadGate, ReadScope, RecoveryPhase};
 use dynamomini_transport::Identity;
 use dynamomini_wire::error::ServeError;
@@ -25,11 +28,13 @@ use dynamomini_wire::sync::TreeId;
 
 use crate::Repairer;
 use crate::recovery::Founding;
-use crate::recovery::pairs::layout_sources;
+use crate::recovery::pairs::{layout_sources, owned_trees};
 
 const NO_FOUNDING_TOKEN: &str = "the store is empty and the founding token is gone, so the node waits until the existing \
                                  cluster contacts it; if all members have lost their data, create the file \
                                  founding.token in the data directory and restart the node";
+const ONLY_COPY_LOST: &str = "the store was lost, and it had the only copy of some partitions, whose reads fail; put the \
+                              store back, or run `dynamomini accept-loss` on this host and restore a backup";
 const NO_MAJORITY: &str = "the node is out of date, and can return only while a majority of the members is up; start \
                            them, or remove them with `dynamomini cluster remove --without-majority`";
 
@@ -37,6 +42,19 @@ const NO_MAJORITY: &str = "the node is out of date, and can return only while a 
 pub fn is_given_up(repairer: &Repairer, member: NodeId) -> bool {
     repairer.recovery.abandoned.lock().contains(&member)
         || repairer.view().layout().dead().any(|name| ClusterHash::node_id(name) == member)
+}
+
+/// Checks whether the only copy of a tree was lost with this node's store, and no operator has accepted that. Serving the
+/// tree would report its keys as missing.
+pub(crate) fn is_unaccepted_loss(repairer: &Repairer, tree: TreeId) -> bool {
+    repairer.recovery.has_lost_store()
+        && Owners::of(&repairer.view(), tree).read[..] == [repairer.id]
+        && !is_given_up(repairer, repairer.id)
+}
+
+fn has_unaccepted_loss(repairer: &Repairer) -> bool {
+    repairer.recovery.has_lost_store()
+        && owned_trees(repairer).into_iter().any(|tree| is_unaccepted_loss(repairer, tree))
 }
 
 /// Returns the members that have not reported what they remember of this node's store, except those that were given up.
@@ -101,6 +119,7 @@ pub fn not_ready_reason(repairer: &Repairer) -> Option<String> {
              this node{}",
             waiting()
         )),
+        RecoveryPhase::CatchingUp(_) if has_unaccepted_loss(repairer) => Some(format!("{ONLY_COPY_LOST}{}", waiting())),
         RecoveryPhase::CatchingUp(reason) => {
             let progress =
                 repairer.recovery.progress.lock().clone().filter(|_| repairer.replica.serves(ReadScope::Any));
@@ -134,6 +153,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     loop {
         let (mut logged, mut saved) = (BTreeSet::new(), None);
         let mut saved_obstacle = None;
+        let mut has_logged_loss = false;
         while is_recovering(gate) {
             let abandoned = access(repairer, dynamomini_storage::awaited::read_abandoned).await.unwrap_or_default();
             for name in abandoned {
@@ -155,7 +175,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
                 saved_obstacle = is_saved.then_some(obstacle);
             }
 
-            let awaited = awaited(repairer);
+            let mut awaited = awaited(repairer);
             if awaited != logged && !awaited.is_empty() {
                 tracing::warn!(
                     members = list(&awaited),
@@ -165,6 +185,12 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
                 );
             }
             logged.clone_from(&awaited);
+            if has_unaccepted_loss(repairer) {
+                awaited.insert(repairer.own_name());
+                if !std::mem::replace(&mut has_logged_loss, true) {
+                    tracing::error!(reason = ONLY_COPY_LOST, "waiting for an operator");
+                }
+            }
             if saved.as_ref() != Some(&awaited) {
                 let write =
                     move |data_dir: &Path| dynamomini_storage::awaited::write(data_dir, &awaited).map(|()| awaited);

@@ -168,7 +168,8 @@ pub async fn looks_intact(base: &NodeHandles) -> Result<bool, StoreError> {
 /// Returns the stored form of a checkpoint in the gate's current phase.
 fn own_checkpoint(repairer: &Repairer, checkpoint: Checkpoint, gate: GateSnapshot) -> OwnCheckpoint {
     let is_precaution = super::is_precaution(repairer) && !gate.serves;
-    OwnCheckpoint { checkpoint, epoch: gate.epoch, serving_reads: gate.serves, is_precaution }
+    let has_lost_store = repairer.recovery.has_lost_store();
+    OwnCheckpoint { checkpoint, epoch: gate.epoch, serving_reads: gate.serves, is_precaution, has_lost_store }
 }
 
 /// The result of one attempt to assess the store.
@@ -287,9 +288,12 @@ async fn try_assess_store(base: &Repairer, seen: &Observations, may_be_new: bool
         sequence: 0,
     };
 
+    // Lost records have a marker of their own, which makes the node wait for an operator in the same way.
+    let has_lost_store = stored.map_or(reason.is_some() && !has_lost_records, |stored| stored.has_lost_store);
+    base.recovery.set_lost_store(has_lost_store);
     store_startup_checkpoint(
         base,
-        OwnCheckpoint { checkpoint: own, epoch, serving_reads: reason.is_none(), is_precaution },
+        OwnCheckpoint { checkpoint: own, epoch, serving_reads: reason.is_none(), is_precaution, has_lost_store },
         reason.is_none(),
     )
     .await?;
@@ -397,8 +401,17 @@ async fn start_catching_up(repairer: &Repairer, reason: &'static str, starts: u6
     let own =
         Checkpoint { starts: starts.saturating_add(1), start_id: repairer.env.rng("life").next_u64(), sequence: 0 };
 
-    let state = OwnCheckpoint { checkpoint: own, epoch, serving_reads: false, is_precaution: false };
-    let written = repairer.replica.write_own_checkpoint(state).await;
+    let written = async {
+        // As at startup, an empty store counts as lost only in a cluster with other members.
+        if repairer.view().others().next().is_some() && repairer.replica.own_checkpoint().await?.is_none() {
+            repairer.recovery.set_lost_store(true);
+        }
+        let has_lost_store = repairer.recovery.has_lost_store();
+        let state =
+            OwnCheckpoint { checkpoint: own, epoch, serving_reads: false, is_precaution: false, has_lost_store };
+        repairer.replica.write_own_checkpoint(state).await
+    };
+    let written = written.await;
     track("store the catching-up state", "", &written);
     if written.is_ok() {
         tracing::warn!(reason, "catching up; this node accepts writes, and serves each partition once it is complete");
@@ -415,10 +428,10 @@ pub(super) async fn caught_up(repairer: &Repairer, generation: u64) -> Result<bo
         return Ok(false);
     }
 
-    repairer
-        .replica
-        .write_own_checkpoint(OwnCheckpoint { checkpoint: own, epoch, serving_reads: true, is_precaution: false })
-        .await?;
+    let state =
+        OwnCheckpoint { checkpoint: own, epoch, serving_reads: true, is_precaution: false, has_lost_store: false };
+    repairer.replica.write_own_checkpoint(state).await?;
+    repairer.recovery.set_lost_store(false);
     repairer.replica.gate().enter(RecoveryPhase::Serving, epoch, own);
     Ok(true)
 }
@@ -618,6 +631,7 @@ mod tests {
             epoch: Epoch(1),
             serving_reads,
             is_precaution: false,
+            has_lost_store: false,
         };
         let reason = |stored: Option<&OwnCheckpoint>, epoch_kept: bool, known: &[Checkpoint], lacks_writes| {
             catch_up_reason(

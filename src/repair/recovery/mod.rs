@@ -33,6 +33,7 @@ mod witnesses;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 pub use awaited::{is_given_up, not_ready_reason, store_served_trees};
@@ -84,6 +85,8 @@ pub(crate) struct Recovery {
     checkpoint_lock: tokio::sync::Mutex<()>,
     /// The members that an operator has abandoned during the current recovery.
     abandoned: Mutex<BTreeSet<NodeId>>,
+    /// Whether the current recovery follows the loss of the whole store.
+    has_lost_store: AtomicBool,
     /// The directory of the files that list the awaited and the abandoned members.
     data_dir: Option<PathBuf>,
     /// Rate-limits the warnings about those files.
@@ -113,6 +116,7 @@ impl Recovery {
             reported_members: Mutex::default(),
             checkpoint_lock: tokio::sync::Mutex::default(),
             abandoned: Mutex::default(),
+            has_lost_store: AtomicBool::new(false),
             data_dir,
             file_errors: LogLimiter::new(1, FILE_WARNING_INTERVAL),
             progress: Mutex::default(),
@@ -125,6 +129,14 @@ impl Recovery {
             comparison_needs: Mutex::default(),
             settling_needs: Mutex::default(),
         }
+    }
+
+    fn has_lost_store(&self) -> bool {
+        self.has_lost_store.load(Ordering::Relaxed)
+    }
+
+    fn set_lost_store(&self, has_lost_store: bool) {
+        self.has_lost_store.store(has_lost_store, Ordering::Relaxed);
     }
 
     fn has_reported(&self, member: NodeId) -> bool {

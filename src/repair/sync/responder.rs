@@ -19,6 +19,7 @@ use futures_util::future::BoxFuture;
 use rand::RngExt;
 use tokio::time::Instant;
 
+use crate::recovery::awaited::is_unaccepted_loss;
 use crate::sync::records::{LeafRange, walk};
 use crate::{Repairer, limits};
 
@@ -34,6 +35,10 @@ fn verdict(repairer: &Repairer, peer: NodeId, root: &TreeRoot) -> RootVerdict {
     repairer.sync.locks.end_lease(tree.partition, peer);
     if check_owned(repairer, tree).is_err() {
         return RootVerdict::NotOwner;
+    }
+    // A new owner would find the empty tree equal to its own, and go on to report the lost keys as missing.
+    if is_unaccepted_loss(repairer, tree) {
+        return RootVerdict::NotReady;
     }
 
     match repairer.replica.current_root(tree) {

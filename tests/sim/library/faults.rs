@@ -213,8 +213,10 @@ fn nodes_follow_membership_changes() {
         assert_eq!(client.view().members().len(), 2);
         assert_eq!(client.get("k").await.unwrap().single(), Some(&bytes("with three")));
         assert_eq!(client.put("l", "with two", PutOptions::default()).await.unwrap().acks, 2);
-        let rejected = client.put("l", "with three", write_all).await.unwrap_err();
-        assert!(rejected.to_string().contains("W requires 3 replicas, but the cluster has 2 nodes"), "{rejected}");
+        assert_eq!(client.put("m", "with all", write_all.clone()).await.unwrap().acks, 2);
+        let write_three = PutOptions { w: Some(Consistency::Count(3)), ..write_all };
+        let rejected = client.put("l", "with three", write_three).await.unwrap_err();
+        assert!(rejected.to_string().contains("1 to 2"), "{rejected}");
         assert!(!rejected.may_have_applied() && !rejected.is_retryable(), "{rejected:?}");
     });
 }

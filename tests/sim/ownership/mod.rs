@@ -10,6 +10,7 @@ mod catalog;
 mod cleanup;
 mod copies;
 mod dead_member;
+mod growth;
 mod history;
 mod lost_nodes;
 mod minority;

@@ -220,7 +220,8 @@ impl<'a> Inspection<'a> {
     }
 
     fn lacks_replicas(&self) -> bool {
-        self.members.len() < usize::from(self.injector.timeline.view().policy(&Namespace::default()).unwrap().n)
+        let target = self.injector.timeline.view().ring_of(&Namespace::default()).unwrap().target_replicas();
+        self.members.len() < usize::from(target)
     }
 
     fn is_read_only(&self, node: usize) -> bool {
