@@ -218,12 +218,9 @@ impl Delivery {
     }
 
     /// Sends a bundle to another node, and returns its response.
-    async fn call(&self, node: NodeId, mut bundle: Bundle, deadline: Instant) -> Result<BundleReply, ServeError> {
+    async fn call(&self, node: NodeId, bundle: Bundle, deadline: Instant) -> Result<BundleReply, ServeError> {
         let coordinator = &self.coordinator;
         debug_assert_ne!(node, coordinator.id, "a node does not send messages to itself");
-        for commands in bundle.transactions.iter_mut().filter_map(|(transaction, _)| transaction.commands_mut()) {
-            coordinator.abbreviate(commands, node);
-        }
         let view = coordinator.view();
         let options = CallOptions { trace: trace_id(&bundle), deadline, layout: Some(view.version()) };
         match coordinator.peers.request(node, rpc::Request::Bundle(bundle), options).await {

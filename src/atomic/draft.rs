@@ -276,9 +276,7 @@ impl From<Failure> for ServeError {
                 "publish more than {} of messages and keyspace events; split it",
                 quantity::bytes(limits::ATOMIC_PUBLISHED_BYTES_MAX as u64)
             )),
-            Failure::OutOfMemory => Self::transaction_too_large(
-                "need more memory than the node can spare; split it, or raise the memory limit",
-            ),
+            Failure::OutOfMemory => Self::transaction_out_of_memory(),
             Failure::CorruptPage => {
                 Self::Invalid("a page of the collection is missing or corrupt; delete the key".to_owned())
             }

@@ -179,6 +179,7 @@ impl Environment {
         let inputs = Inputs {
             command: &command.encoded.0,
             current: current.as_ref(),
+            has_siblings: false,
             now_ms,
             ttl_start_ms,
             seed,

@@ -101,7 +101,7 @@ async fn run_backup(
         settings.insert(name.clone(), recreate::with_copies(policy, copies.default));
         site_copies.insert(name.clone(), copies.overrides);
     }
-    let NamespaceSurvey { mut keyspaces, mut rate_limits, mut quotas, configured_elsewhere } =
+    let NamespaceSurvey { mut keyspaces, mut rate_limits, mut quotas, configured_elsewhere, redis_databases } =
         namespaces::survey(client, &lineages.unresponsive).await?;
     keyspaces.retain(|name, _| namespaces.contains(name));
     rate_limits.retain(|name, _| namespaces.contains(name));
@@ -120,6 +120,7 @@ async fn run_backup(
         rate_limits,
         quotas,
         keyspaces,
+        redis_databases,
     };
 
     let mut interrupt = pin!(interrupt);

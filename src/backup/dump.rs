@@ -55,11 +55,16 @@ impl GeospatialKeys {
     }
 }
 
-/// Reads the keys of one database from a Redis dump.
+/// Reads the keys of a Redis dump, one database at a time.
 pub(super) struct DumpEntries {
     parser: Parser,
     name: String,
-    database: u64,
+    /// The only database to read, or `None` for all of them.
+    selected: Option<u64>,
+    /// The database whose keys are being returned.
+    pub(super) database: u64,
+    /// The database that follows, once the keys of the current one have ended.
+    next_database: Option<u64>,
     /// The number of keys returned so far.
     count: u64,
     pub(super) omissions: DumpOmissions,
@@ -68,7 +73,7 @@ pub(super) struct DumpEntries {
 
 impl DumpEntries {
     /// Reads the dump's header. `name` identifies the input in error messages.
-    pub(super) fn new(mut input: Box<dyn BufRead>, name: String, database: u64) -> anyhow::Result<Self> {
+    pub(super) fn new(mut input: Box<dyn BufRead>, name: String, selected: Option<u64>) -> anyhow::Result<Self> {
         let chunks = std::iter::from_fn(move || match input.fill_buf().map(Bytes::copy_from_slice) {
             Ok(chunk) => {
                 input.consume(chunk.len());
@@ -80,16 +85,25 @@ impl DumpEntries {
         Ok(Self {
             parser,
             name,
-            database,
+            selected,
+            database: selected.unwrap_or(0),
+            next_database: None,
             count: 0,
             omissions: DumpOmissions::default(),
             geospatial: GeospatialKeys::default(),
         })
     }
 
-    /// Reads collections that exceed the limits of one value too, instead of skipping them.
-    pub(super) fn allow_large_collections(&mut self) {
-        self.parser.set_entry_limit(limits::LARGE_ENTRY_MAX);
+    /// Sets whether collections that exceed the limits of one value are read, instead of being skipped.
+    pub(super) fn allow_large_collections(&mut self, is_allowed: bool) {
+        self.parser.set_entry_limit(if is_allowed { limits::LARGE_ENTRY_MAX } else { limits::RDB_ENTRY_MAX as u64 });
+    }
+
+    /// Continues with the next database. Returns false at the end of the dump.
+    pub(super) fn advance(&mut self) -> bool {
+        let Some(next) = self.next_database.take() else { return false };
+        self.database = next;
+        true
     }
 
     fn entry(&mut self, DumpKey { key, value, mut expires_at, .. }: DumpKey, now_ms: u64) -> BatchEntry {
@@ -143,7 +157,9 @@ fn outliving_fields_warning(fields: &[ExpiringField], key_expiry: Option<u64>) -
 
 impl EntrySource for DumpEntries {
     fn next(&mut self, now_ms: u64) -> anyhow::Result<Option<BatchEntry>> {
-        while let Some(item) = self.parser.next_item().with_context(|| format!("failed to read {}", self.name))? {
+        while self.next_database.is_none()
+            && let Some(item) = self.parser.next_item().with_context(|| format!("failed to read {}", self.name))?
+        {
             match item {
                 Item::Key(key) if key.database == self.database => return Ok(Some(self.entry(key, now_ms))),
                 Item::Key(key) => {
@@ -152,6 +168,10 @@ impl EntrySource for DumpEntries {
                     let max = limits::RDB_DATABASES_MAX;
                     anyhow::ensure!(databases.len() <= max, "{} has more than {max} databases", self.name);
                 }
+                Item::Database(number) if self.selected.is_none() && number != self.database => {
+                    self.next_database = Some(number);
+                }
+                Item::Database(_) => {}
                 Item::Other(kind) => drop(self.omissions.other_state.insert(kind)),
             }
         }
@@ -170,7 +190,7 @@ mod tests {
     const REMAINING: Option<Duration> = Some(Duration::from_millis(500_000_000_000));
 
     fn read(dump: &'static [u8], database: u64) -> (BTreeMap<String, BatchEntry>, DumpOmissions) {
-        let mut source = DumpEntries::new(Box::new(dump), "dump.rdb".to_owned(), database).unwrap();
+        let mut source = DumpEntries::new(Box::new(dump), "dump.rdb".to_owned(), Some(database)).unwrap();
         let entries = std::iter::from_fn(|| source.next(NOW_MS).unwrap()).map(|entry| (entry.name.clone(), entry));
         (entries.collect(), source.omissions)
     }

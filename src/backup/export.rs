@@ -59,8 +59,7 @@ impl<'w> Exporter<'w> {
 
     /// Makes the following keys of a Redis dump belong to this database.
     pub fn select_database(&mut self, number: u64) {
-        // A dump starts in database 0.
-        if let Some(dump) = self.dump.as_mut().filter(|_| number > 0) {
+        if let Some(dump) = &mut self.dump {
             dump.select_database(number);
         }
     }
@@ -137,7 +136,7 @@ impl<'w> Exporter<'w> {
         // A collection's pages are scattered over the backup, so paged collections are exported last.
         let (pages, mut paged) = (Arc::new(PageMap::default()), Vec::new());
         let is_atomic = reader.metadata.atomic.contains(namespace);
-        while let Some(saved) = reader.next_record(if is_atomic { &[] } else { prefix })? {
+        while let Some(saved) = reader.next_record_in(Some(namespace), if is_atomic { &[] } else { prefix })? {
             let (key, mut found) = (saved.position.key, live_values(&saved.state, now_ms));
             match header(&found).filter(|_| is_atomic) {
                 _ if is_atomic && internal_key::is_internal(&key) => {

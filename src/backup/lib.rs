@@ -42,6 +42,7 @@ mod plan;
 pub mod progress;
 pub mod reader;
 pub mod recreate;
+pub mod redis_mapping;
 pub mod restore;
 mod snapshot;
 pub mod source;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::{Bucket, ClusterName, Namespace, NamespacePolicy, Partitions, Quota, RateLimit, Site};
+use dynamomini_placement::redis_databases::{RedisDatabases, RedisMapping};
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::rpc::ScanCursor;
 use serde::{Deserialize, Serialize};
@@ -68,9 +69,17 @@ pub struct BackupMetadata {
     /// The atomic namespaces. The backup holds one consistent state of each, including the pages of its collections.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub atomic: BTreeSet<Namespace>,
+    /// The namespaces of the first Redis databases, starting with database 0. Backups of release 0.5.0 have none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub redis_databases: Vec<Namespace>,
 }
 
 impl BackupMetadata {
+    /// Returns the namespaces of the Redis databases in the cluster that was backed up.
+    pub fn redis_databases(&self) -> RedisDatabases {
+        RedisDatabases { configured: self.redis_databases.clone(), mapping: RedisMapping::Shared }
+    }
+
     /// Returns whether any ID in `lineages` is also a lineage ID of the cluster that was backed up.
     pub fn shares_lineage(&self, lineages: &[String]) -> bool {
         self.lineages.iter().any(|lineage| lineages.contains(lineage))

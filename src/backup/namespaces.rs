@@ -8,7 +8,7 @@ use dynamomini_client::{Client, ClientError};
 use dynamomini_common::escape::join;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::{Namespace, NodeName, Quota, RateLimit};
-use dynamomini_placement::catalog::{CatalogChange, NamespaceSettings};
+use dynamomini_placement::redis_databases::RedisDatabases;
 use dynamomini_wire::catalog::NamespacesReport;
 use dynamomini_wire::rpc::ServeError;
 use futures_util::future::join_all;
@@ -44,6 +44,8 @@ pub(super) struct NamespaceSurvey {
     pub(super) quotas: BTreeMap<Namespace, Quota>,
     /// The namespaces that the client does not know, but that some node has in its configuration file.
     pub(super) configured_elsewhere: BTreeSet<Namespace>,
+    /// The namespaces of the first Redis databases.
+    pub(super) redis_databases: Vec<Namespace>,
 }
 
 /// Requests the list of namespaces from all members except the `unresponsive` ones.
@@ -58,7 +60,14 @@ pub(super) async fn survey(client: &Client, unresponsive: &[NodeName]) -> anyhow
     let created = current.iter().filter(|info| !info.keyspace.is_configured());
     let all = reports.iter().flat_map(|report| &report.namespaces);
     let unknown = all.filter(|info| !info.is_in_catalog && view.policy(&info.name).is_none());
+    // A node without a Redis listener may lack the setting `redis.databases` that the others have.
+    let informed = reports.iter().filter(|report| !report.lacks_redis_mapping);
+    let mapped = informed.max_by_key(|report| (report.redis_databases.configured.len(), report.version));
+    let list = |databases: &RedisDatabases| {
+        (0..databases.configured.len().max(1) as u64).map(|number| databases.namespace(number)).collect()
+    };
     Ok(NamespaceSurvey {
+        redis_databases: mapped.map(|report| list(&report.redis_databases)).unwrap_or_default(),
         keyspaces: created.map(|info| (info.name.clone(), info.keyspace.clone())).collect(),
         rate_limits: current.iter().map(|info| (info.name.clone(), info.rate_limit)).collect(),
         quotas: current.iter().map(|info| (info.name.clone(), info.quota)).collect(),
@@ -94,16 +103,6 @@ async fn list_on(client: &Client, nodes: &[&NodeName]) -> Result<Vec<NamespacesR
 pub fn require_target(client: &Client, name: &Namespace) -> anyhow::Result<()> {
     if client.view().policy(name).is_none() {
         bail!("the cluster has no namespace {name}; check --namespace, or run:\n  dynamomini namespace create {name}");
-    }
-    Ok(())
-}
-
-/// Creates a namespace with the settings and the copies per site of the namespace `like`, unless it exists.
-pub async fn create_if_missing(client: &Client, name: &Namespace, like: &Namespace) -> anyhow::Result<()> {
-    if client.view().policy(name).is_none() {
-        let (namespace, like, settings) = (name.clone(), Some(like.clone()), NamespaceSettings::default());
-        let change = CatalogChange::CreateNamespace { namespace, like, n: None, settings };
-        client.change_catalog(change).await.with_context(|| format!("failed to create namespace {name}"))?;
     }
     Ok(())
 }

@@ -235,6 +235,14 @@ impl BackupReader {
         self.next_record_in(None, prefix)
     }
 
+    /// Reads past the keys of the namespace that comes next, if it is this one.
+    pub fn skip_namespace(&mut self, namespace: &Namespace) -> anyhow::Result<()> {
+        while self.peek()?.is_some_and(|next| namespace.as_str() == next.namespace) {
+            self.next()?;
+        }
+        Ok(())
+    }
+
     /// Like [`Self::next_record`]. If a namespace is given, stops at the end of that namespace.
     pub(super) fn next_record_in(
         &mut self,

@@ -175,7 +175,7 @@ PERMISSIONS means every operation except script. PREFIX restricts the grant to k
 Examples:
   dynamomini certs client web --grant orders:get+put --grant 'products:get'
   dynamomini certs client mail --grant 'users:*:mail/'
-  dynamomini certs client locks --grant 'default:*+script:lock:'
+  dynamomini certs client locks --grant 'redis-db0:*+script:lock:'
   dynamomini certs client batch --all";
 
 const REQUEST_HELP: &str = "The CA must copy these subject alternative names (URIs) from the request into the \

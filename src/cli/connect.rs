@@ -42,6 +42,11 @@ impl Connect {
         self.parsed_flag("namespace")
     }
 
+    /// Checks whether the user has chosen a namespace, with the flag, the environment or the configuration file.
+    pub(crate) fn is_namespace_explicit(&self) -> anyhow::Result<bool> {
+        Ok(self.namespace()?.is_some() || self.configured_namespace()? != Namespace::default())
+    }
+
     /// Returns the value of a setting's command-line flag, if the flag was given. The configuration file and the
     /// environment are ignored.
     pub(crate) fn parsed_flag<T: FromStr<Err = Invalid>>(&self, setting: &str) -> Result<Option<T>, Usage> {

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use dynamomini_backup::export::{ExportFormat, ExportReport, Exporter};
-use dynamomini_backup::namespaces;
 use dynamomini_backup::reader::{BackupReader, ReadOptions};
+use dynamomini_backup::{namespaces, redis_mapping};
 use dynamomini_common::escape::join;
 use dynamomini_model::types::Namespace;
+use dynamomini_placement::redis_databases::RedisDatabases;
 use serde_json::json;
 
 use crate::backup::{describe_sources, warn_if_partial};
@@ -22,7 +23,7 @@ use crate::{Context, output};
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Writes one namespace as JSON lines in the format of `scan --values --json`. If FILE ends in .rdb, \
-the output is a Redis dump instead of JSON. `import` reads both formats. If a key has several concurrent values \
+the output is instead a Redis dump of all Redis databases, or of the namespace given by --namespace. `import` reads both formats. If a key has several concurrent values \
 (siblings), a Redis dump contains only the latest value. FILE is created with mode 0600.
 
 With --backup, the keys are read from a backup and no cluster is contacted. The export then contains the keys as they \
@@ -30,8 +31,8 @@ were in the backup, even if they have since been deleted from the cluster.
 
 Examples:
   dynamomini export all.jsonl
+  dynamomini export dump.rdb
   dynamomini export dump.rdb --namespace sessions
-  dynamomini export dump.rdb --all-databases
   dynamomini export --prefix cart: | jq -r .key
   dynamomini export --backup backups --prefix cart: | dynamomini import -"
 )]
@@ -45,12 +46,12 @@ pub(crate) struct Args {
     /// Write a Redis dump, regardless of the file name.
     #[arg(long)]
     rdb: bool,
-    /// Write all Redis databases into one Redis dump: the client's namespace as database 0, redis-db1 as database 1,
-    /// and so on.
+    /// Write a Redis dump of all Redis databases even if --namespace is given, which then becomes database 0.
     #[arg(long)]
     all_databases: bool,
-    /// The value of the nodes' setting redis.databases, if they have one.
-    #[arg(long, value_name = "NAMESPACES", value_delimiter = ',', requires = "all_databases")]
+    /// The namespaces of the first Redis databases. Defaults to the nodes' setting redis.databases, which backups of
+    /// release 0.5.0 do not record.
+    #[arg(long, value_name = "NAMESPACES", value_delimiter = ',')]
     databases: Vec<Namespace>,
     /// Read the keys from this backup directory or backup file.
     #[arg(long, value_name = "DIR")]
@@ -72,7 +73,8 @@ impl Args {
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let Self { file, prefix, rdb, all_databases, databases: listed, backup, run, force, encoding, connect } = self;
         let prefix = encoding.decode(&prefix)?;
-        let is_rdb = rdb || all_databases || file.extension().is_some_and(|extension| extension == "rdb");
+        let is_rdb =
+            rdb || all_databases || !listed.is_empty() || file.extension().is_some_and(|extension| extension == "rdb");
         let format = if is_rdb { ExportFormat::Rdb } else { ExportFormat::JsonLines };
 
         let mut out_file = (file != Path::new("-")).then(|| OutFile::create_private(&file)).transpose()?;
@@ -85,31 +87,39 @@ impl Args {
             None => &mut stdout,
         };
         let mut exporter = Exporter::new(writer, format);
-        let is_namespace_explicit = connect.namespace()?.is_some();
-        let select = |namespace: &Namespace, existing: &[Namespace]| {
-            select_databases(namespace, &listed, if all_databases { existing } else { &[] })
+        let is_namespace_explicit = connect.is_namespace_explicit()?;
+        let namespace = connect.configured_namespace()?;
+        let has_all_databases = all_databases || !listed.is_empty() || is_rdb && !is_namespace_explicit;
+        let only = (!has_all_databases).then(|| namespace.clone());
+        let select = |databases, existing: &[Namespace]| {
+            select_databases(databases, &listed, Some(&namespace).filter(|_| is_namespace_explicit), existing)
         };
         let (databases, mut others) = if let Some(path) = backup {
             context.init_logging()?;
             warn_if_partial(&path);
-            let open = |namespace: &Namespace| {
-                BackupReader::open(&path, ReadOptions { number: run, namespace: Some(namespace), force })
+            let mut reader = BackupReader::open(&path, ReadOptions { number: run, namespace: only.as_ref(), force })?;
+            let readable = reader.metadata.namespaces.clone();
+            let databases = match &only {
+                Some(namespace) => [(0, namespace.clone())].into(),
+                None => select(reader.metadata.redis_databases(), &readable),
             };
-            let first = listed.first().cloned().map_or_else(|| connect.configured_namespace(), Ok)?;
-            let reader = open(&first)?;
-            let existing = reader.chosen.first().map(|chosen| chosen.backup.manifest.metadata.namespaces.clone());
-            let existing = existing.unwrap_or_default();
-            let databases = select(&first, &existing);
-            let mut first_reader = Some(reader);
-            for (number, namespace) in &databases {
-                let mut reader = first_reader.take().map_or_else(|| open(namespace), Ok)?;
-                exporter.select_database(*number);
-                exporter.add_backup(&mut reader, namespace, &prefix, context.env.wall_ms())?;
-                if !context.output.is_json() || !reader.corruptions.is_empty() {
-                    output::note(describe_sources(&reader).trim_end());
+            if let Some(missing) = databases.values().find(|namespace| !readable.contains(namespace)) {
+                bail!("the backup has no namespace {missing}; it has {}", join(&readable));
+            }
+            // A backup can be a pipe, so the namespaces are read in its order.
+            for namespace in &readable {
+                if let Some((number, _)) = databases.iter().find(|(_, exported)| *exported == namespace) {
+                    exporter.select_database(*number);
+                    exporter.add_backup(&mut reader, namespace, &prefix, context.env.wall_ms())?;
+                } else {
+                    reader.skip_namespace(namespace)?;
                 }
             }
-            (databases, existing)
+            if !context.output.is_json() || !reader.corruptions.is_empty() {
+                output::note(describe_sources(&reader).trim_end());
+            }
+            let newest = reader.chosen.first().map(|chosen| chosen.backup.manifest.metadata.namespaces.clone());
+            (databases, newest.unwrap_or_default())
         } else {
             let result = connect.run(context, async |client, config| {
                 // A write to a pipe can block, which would keep the handler of Ctrl-C from running.
@@ -122,7 +132,10 @@ impl Args {
                     }
                 };
                 let existing = namespaces::existing(client);
-                let databases = select(&config.namespace, &existing);
+                let databases = match &only {
+                    Some(namespace) => [(0, namespace.clone())].into(),
+                    None => select(redis_mapping::databases(client).await?, &existing),
+                };
                 for namespace in databases.values() {
                     namespaces::require_source(client, namespace)?;
                 }
@@ -142,9 +155,9 @@ impl Args {
             let affected = output::count(keys_with_dropped_siblings, "key");
             output::note(&format!("exported only the latest sibling of {affected}"));
         }
-        if (all_databases || !is_namespace_explicit) && !others.is_empty() && !context.output.is_json() {
+        if (only.is_none() || !is_namespace_explicit) && !others.is_empty() && !context.output.is_json() {
             let exported = join(databases.values());
-            let flag = if all_databases { "--databases" } else { "--namespace" };
+            let flag = if only.is_none() { "--databases" } else { "--namespace" };
             output::note(&format!("exported only namespace {exported}; use {flag} to export {}", join(&others)));
         }
         // Print no summary if the export went to standard output, because the summary would be mixed into the data.
@@ -159,33 +172,38 @@ impl Args {
     }
 }
 
-/// Returns the namespace of each database to export. Database 0 is `namespace`, unless `listed` names the first databases.
-/// The later ones are those of the `existing` namespaces that the Redis listener creates on demand.
-fn select_databases(namespace: &Namespace, listed: &[Namespace], existing: &[Namespace]) -> BTreeMap<u64, Namespace> {
-    let mut databases: BTreeMap<u64, Namespace> = (0..).zip(listed.iter().cloned()).collect();
-    databases.entry(0).or_insert_with(|| namespace.clone());
-    for name in existing {
-        let number = name.as_str().strip_prefix(Namespace::REDIS_DATABASE_PREFIX).and_then(|text| text.parse().ok());
-        if let Some(number) = number.filter(|number| Namespace::of_redis_database(*number) == *name) {
-            databases.entry(number).or_insert_with(|| name.clone());
-        }
-    }
-    databases
+/// Returns the namespace of each database to export. `listed`, or else `first`, takes precedence over the cluster's
+/// `databases`. A database whose namespace does not exist is empty, unless the user has named that namespace.
+fn select_databases(
+    mut databases: RedisDatabases,
+    listed: &[Namespace],
+    first: Option<&Namespace>,
+    existing: &[Namespace],
+) -> BTreeMap<u64, Namespace> {
+    let named = if listed.is_empty() { first.map(std::slice::from_ref).unwrap_or_default() } else { listed };
+    let kept = databases.configured.iter().skip(named.len());
+    databases.configured = named.iter().chain(kept).cloned().collect();
+    let numbered = |namespace: &Namespace| Some((databases.number(namespace)?, namespace.clone()));
+    named.iter().chain(existing).filter_map(numbered).collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use dynamomini_placement::redis_databases::RedisMapping;
+
     use super::*;
 
     #[test]
-    fn listed_databases_take_precedence() {
+    fn named_databases_take_precedence() {
         let names = |text: &str| text.split_whitespace().map(|name| Namespace::new(name).unwrap()).collect::<Vec<_>>();
-        let existing = names("default other redis-db1 redis-db07 redis-db12");
-        let select = |listed: &str| {
-            let databases = select_databases(&Namespace::default(), &names(listed), &existing);
+        let existing = names("default other redis-db0 redis-db1 redis-db07 redis-db12");
+        let select = |listed: &str, first: &str| {
+            let cluster = RedisDatabases { configured: Vec::new(), mapping: RedisMapping::Separate };
+            let databases = select_databases(cluster, &names(listed), names(first).first(), &existing);
             join(databases.iter().map(|(number, name)| format!("{number}={name}")))
         };
-        assert_eq!(select(""), "0=default, 1=redis-db1, 12=redis-db12");
-        assert_eq!(select("other default"), "0=other, 1=default, 12=redis-db12");
+        assert_eq!(select("", ""), "0=redis-db0, 1=redis-db1, 12=redis-db12");
+        assert_eq!(select("", "default"), "0=default, 1=redis-db1, 12=redis-db12");
+        assert_eq!(select("other default", ""), "0=other, 1=default, 12=redis-db12");
     }
 }

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail};
 use dynamomini_backup::dump::DumpOmissions;
 use dynamomini_backup::import::{ImportEntries, ImportEvent, ImportReport, ImportTarget, import};
-use dynamomini_backup::namespaces;
 use dynamomini_backup::source::Source;
+use dynamomini_backup::{namespaces, redis_mapping};
 use dynamomini_common::escape::{escape, join};
 use dynamomini_model::types::Namespace;
 use serde_json::json;
@@ -30,23 +30,25 @@ The format is detected automatically. The file may be compressed with gzip, and 
 file is checked before the import starts. If a dump, a JSON array or a gzip file is corrupt, nothing is imported. \
 Standard input is not checked in advance, and is imported as it arrives.
 
+JSON goes into the client's namespace. Each database of a dump goes into the namespace in which Redis clients find it, \
+unless --namespace names another one.
+
 Each imported value replaces whatever its key holds. If the cluster is overloaded, writes are retried for up to a \
 minute. The command reports any data that it skips. If fields of a Redis hash have their own expiry times, those times \
 are dropped and the command reports the key. If any key cannot be imported, the exit status is 1.
 
 Examples:
   dynamomini import all.jsonl.gz
-  dynamomini import /var/lib/redis/dump.rdb --all-databases
+  dynamomini import /var/lib/redis/dump.rdb
   dynamomini import dump.rdb --database 1 --namespace sessions
   dynamomini export --backup backups --prefix cart: | dynamomini import -")]
 pub(crate) struct Args {
     /// The file to import, or - for standard input.
     file: PathBuf,
-    /// The database to import from a Redis dump.
-    #[arg(long, value_name = "NUMBER", default_value_t = 0)]
-    database: u64,
-    /// Import every database of a Redis dump. Database 0 goes into the namespace given by --namespace. Any other
-    /// database N goes into the namespace redis-dbN, which is created if necessary.
+    /// Import only this database of a Redis dump. By default, all databases are imported.
+    #[arg(long, value_name = "NUMBER")]
+    database: Option<u64>,
+    /// Import every database of a Redis dump even if --namespace is given, which then applies to database 0.
     #[arg(long, conflicts_with = "database")]
     all_databases: bool,
     #[command(flatten)]
@@ -59,46 +61,59 @@ impl Args {
         // The input is read twice, first to check it and then to import it. Only a regular file allows that, so a pipe
         // is imported without the check.
         let is_regular_file = file != Path::new("-") && file.is_file();
-        let open = |database| ImportEntries::new(Source::open(&file)?, database);
-        let entries = open(database)?;
-        if (database != 0 || all_databases) && !entries.is_dump() {
+        let is_namespace_explicit = connect.is_namespace_explicit()?;
+        // A user who names one namespace does not expect writes to others.
+        let is_database_implied = is_namespace_explicit && database.is_none() && !all_databases;
+        let selected = if is_database_implied { Some(0) } else { database };
+        let open = || ImportEntries::new(Source::open(&file)?, selected);
+        let mut entries = open()?;
+        if (database.is_some_and(|number| number != 0) || all_databases) && !entries.is_dump() {
             return Err(Usage("--database and --all-databases require a Redis dump".to_owned()).into());
         }
-        if all_databases && !is_regular_file {
-            return Err(Usage("--all-databases requires a regular file".to_owned()).into());
-        }
-
-        let mut report = ImportReport::default();
-        // The target namespace of each additional Redis database that `--all-databases` imports.
-        let mut databases = BTreeMap::new();
-        let result = connect.run(context, async |client, config| {
-            namespaces::require_target(client, &config.namespace)?;
-            let status = StatusLine::start(context, "checking the input", "repeat the command to import all keys")?;
-            if is_regular_file {
-                let others = check(open(database)?, &status)?.other_databases.into_keys().filter(|_| all_databases);
-                databases.extend(others.map(|number| (number, Namespace::of_redis_database(number))));
-            }
-            show_counts(&status, &report);
-            // Create the namespaces of the additional databases with the settings of database 0's namespace, as the
-            // Redis listener does.
-            for namespace in databases.values() {
-                namespaces::create_if_missing(client, namespace, &config.namespace).await?;
-            }
-
-            let others = databases.iter().map(|(number, namespace)| (open(*number), namespace));
-            for (entries, namespace) in std::iter::once((Ok(entries), &config.namespace)).chain(others) {
-                let target =
-                    ImportTarget { namespace: namespace.clone(), w: config.w, request_timeout: config.timeout };
-                let mut on_event = |event: ImportEvent<'_>| print_event(context, &status, event);
-                import(&context.env, client, target, entries?, &mut report, &mut on_event).await?;
+        let check_complete = |omissions: &DumpOmissions| {
+            if is_database_implied && !omissions.other_databases.is_empty() {
+                let others = join(omissions.other_databases.keys());
+                bail!(
+                    "the dump also has keys in database {others}; pass --all-databases, or choose one with --database"
+                );
             }
             Ok(())
+        };
+
+        let mut report = ImportReport::default();
+        // The namespace of each Redis database that was imported.
+        let mut databases = BTreeMap::new();
+        let result = connect.run(context, async |client, config| {
+            if is_namespace_explicit {
+                namespaces::require_target(client, &config.namespace)?;
+            }
+            let status = StatusLine::start(context, "checking the input", "repeat the command to import all keys")?;
+            if is_regular_file {
+                check_complete(&check(open()?, &status)?).context("nothing was imported")?;
+            }
+            show_counts(&status, &report);
+            let mapping = if entries.is_dump() { redis_mapping::databases(client).await? } else { Default::default() };
+            let first = if is_namespace_explicit { config.namespace.clone() } else { mapping.namespace(0) };
+            loop {
+                let namespace = match entries.database() {
+                    Some(number) if !is_namespace_explicit || number != selected.unwrap_or(0) => {
+                        mapping.namespace(number)
+                    }
+                    _ => config.namespace.clone(),
+                };
+                redis_mapping::open_database(client, &namespace, &first).await?;
+                databases.extend(entries.database().map(|number| (number, namespace.clone())));
+                let target = ImportTarget { namespace, w: config.w, request_timeout: config.timeout };
+                let mut on_event = |event: ImportEvent<'_>| print_event(context, &status, event);
+                import(&context.env, client, target, &mut entries, &mut report, &mut on_event).await?;
+                if !entries.advance() {
+                    return Ok(());
+                }
+            }
         });
         StatusLine::clear();
         result?;
-        if all_databases {
-            report.omissions.other_databases.clear();
-        }
+        entries.finish(&mut report);
 
         let ImportReport { written, expired, failed, changed, given_default_ttl, omissions, geospatial } = &report;
         let examples: Vec<_> = geospatial.examples.iter().map(|key| String::from_utf8_lossy(key)).collect();
@@ -110,7 +125,7 @@ impl Args {
         });
         context.output.print(&value, |_| text(&report, &databases))?;
         match *failed {
-            0 => Ok(()),
+            0 => check_complete(omissions),
             _ if context.output.is_json() => Err(AlreadyReported.into()),
             _ => bail!("{failed} of {} failed", output::count(written + expired + failed, "key")),
         }
@@ -173,7 +188,7 @@ fn text(report: &ImportReport, databases: &BTreeMap<u64, Namespace>) -> String {
     lines.extend(other_state.iter().map(|kind| format!("skipped {kind}")));
     for (database, keys) in other_databases {
         let keys = output::count(*keys, "key");
-        lines.push(format!("skipped {keys} in database {database}; use --database {database} or --all-databases"));
+        lines.push(format!("skipped {keys} in database {database}"));
     }
     lines.join("\n")
 }

@@ -231,8 +231,11 @@ fn note_ignored_settings(info: &NamespaceInfo, settings: &NamespaceSettings) {
 async fn list(context: &Context, client: &Client) -> anyhow::Result<()> {
     let report = client.namespaces().await?;
     let namespaces: Vec<Value> = report.namespaces.iter().map(object).collect();
-    let object = json!({"node": report.node, "version": report.version, "namespaces": namespaces});
-    context.output.print(&object, |_| text(&report.namespaces))
+    let first = (!report.lacks_redis_mapping).then(|| report.redis_databases.namespace(0));
+    let object =
+        json!({"node": report.node, "version": report.version, "namespaces": namespaces, "redis_database_0": first});
+    let mapping = first.map(|first| format!("\nRedis database 0 is namespace {first}.\n")).unwrap_or_default();
+    context.output.print(&object, |_| text(&report.namespaces) + &mapping)
 }
 
 impl CreateArgs {

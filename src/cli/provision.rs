@@ -11,6 +11,9 @@ use dynamomini_transport::certs::{Authority, CertsError, Subject, authority, sto
 pub(super) const ADMIN: &str = "admin";
 /// The validity of a CA, in days.
 pub(super) const CA_DAYS: u32 = 3650;
+/// The keys and values in the table `redis` that `--sharded` sets.
+pub(super) const SHARDED: [(&str, &str); 3] =
+    [("databases", "default"), ("pipelines", "concurrent"), ("multi_key", "per-key")];
 /// The size below which no Redis server rewrites its append-only file.
 const REWRITE_MIN_MIB: u32 = 128;
 

@@ -24,6 +24,7 @@ use dynamomini_wire::script::ScriptId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::abbreviation::OmittedScripts;
 use crate::args::Args;
 use crate::limits;
 use crate::lua::Abort;
@@ -70,7 +71,6 @@ enum Header {
         is_expensive: bool,
     },
     Series(Caller),
-    /// Release 0.4.0 does not know this header.
     Abbreviated,
 }
 
@@ -256,15 +256,13 @@ pub fn decode_series_reply(encoded: &Bytes) -> Result<Vec<SeriesOutput>, Command
 }
 
 /// Encodes a transaction with scripts.
-pub fn encode_scripted(caller: Caller, transaction: &ScriptedTransaction) -> Result<Bytes, postcard::Error> {
-    let size: usize = transaction.commands.iter().flatten().map(|argument| OVERHEAD + argument.len()).sum();
-    let buffer = Vec::with_capacity(4 * OVERHEAD + transaction.key.as_ref().map_or(0, |key| key.len()) + size);
-    Ok(postcard::to_extend(&(Header::Scripted(caller), transaction), buffer)?.into())
+pub fn encode_scripted(caller: Caller, transaction: &ScriptedTransaction, omitted: &OmittedScripts) -> Bytes {
+    omitted.encode(&(Header::Scripted(caller), transaction))
 }
 
 /// Encodes a message for the sequencer of an atomic namespace.
-pub fn encode_atomic(message: &impl Serialize, is_expensive: bool) -> Bytes {
-    blob::encode(&(Header::Atomic { is_expensive }, message)).0
+pub fn encode_atomic(message: &impl Serialize, is_expensive: bool, omitted: &OmittedScripts) -> Bytes {
+    omitted.encode(&(Header::Atomic { is_expensive }, message))
 }
 
 /// Decodes the result of [`encode_atomic`].
@@ -293,12 +291,12 @@ pub(super) fn command_name(encoded: &[u8]) -> Option<&[u8]> {
 /// Returns whether an envelope contains a script or a long transaction.
 pub(crate) fn is_expensive(encoded: &[u8]) -> bool {
     match postcard::take_from_bytes(encoded) {
-        Ok((Header::Scripted(_), _)) => true,
+        Ok((Header::Scripted(_) | Header::Abbreviated, _)) => true,
         Ok((Header::Atomic { is_expensive }, _)) => is_expensive,
         // The list of commands starts with its length.
         Ok((Header::Transaction(_), commands)) => postcard::take_from_bytes::<usize>(commands)
             .is_ok_and(|(count, _)| count > limits::REDIS_TRANSACTION_INLINE_MAX),
-        Ok((Header::V1(_) | Header::Series(_) | Header::Abbreviated, _)) | Err(_) => false,
+        Ok((Header::V1(_) | Header::Series(_), _)) | Err(_) => false,
     }
 }
 

@@ -2,8 +2,8 @@
 //! namespace.
 
 use bytes::Bytes;
-use dynamomini_common::env::TimeBounds;
 use dynamomini_common::knobs::Knob;
+use dynamomini_common::time_bounds::TimeBounds;
 use dynamomini_model::collection::{EncodedValue, Value, ValueKind};
 use dynamomini_model::event_flags::{EventFlag, EventFlags};
 use dynamomini_model::permission::Permission;

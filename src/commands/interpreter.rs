@@ -10,6 +10,7 @@ use dynamomini_wire::blob::Blob;
 use dynamomini_wire::command::{Effect, Inputs, Interpreter, KeyChange, TransactionInputs};
 use dynamomini_wire::script::{ScriptId, ScriptRequest};
 
+use crate::abbreviation::Expansion;
 use crate::args::Args;
 use crate::command::{Flag, KeyAccess};
 use crate::envelope::{Caller, Payload, ScriptedTransaction, TransactionReply};
@@ -37,7 +38,9 @@ impl CommandInterpreter {
 
 impl Interpreter for CommandInterpreter {
     fn interpret(&self, inputs: Inputs<'_>) -> Effect {
-        let Some((caller, payload)) = envelope::decode(inputs.command) else { return rejection(UNSUPPORTED) };
+        let expansion = Expansion::of(inputs.command, &*self.runtime);
+        let encoded = expansion.as_ref().map_or(inputs.command, |expansion| &expansion.encoded);
+        let Some((caller, payload)) = envelope::decode(encoded) else { return rejection(UNSUPPORTED) };
         match payload {
             Payload::Command(args) => run_on_key(caller, &args, inputs).unwrap_or_else(rejection),
             Payload::Series(commands) => series::run(caller, &commands, inputs).unwrap_or_else(rejection),
@@ -56,7 +59,7 @@ impl Interpreter for CommandInterpreter {
             }
             Payload::Scripted(ScriptedTransaction { key, channels, commands }) => {
                 let key = key.map(|key| key.0);
-                let commands: Vec<Args> = commands.into_iter().map(to_args).collect();
+                let commands = abbreviation::to_commands(commands, expansion.as_ref());
                 let mut runner = ScriptRunner::new(self.runtime.clone(), caller.resp3, channels);
                 let (change, outcome) = transact_on_key(caller, key, &commands, inputs, Some(&mut runner));
                 Effect { change, reply: blob::encode(&runner.finish(outcome)).0, is_overwrite: false }
@@ -66,7 +69,9 @@ impl Interpreter for CommandInterpreter {
 
     fn transact(&self, inputs: TransactionInputs<'_>) -> Option<Bytes> {
         let TransactionInputs { commands, store, now_ms, ttl_start_ms, seed, default_expiry, has_blocked } = inputs;
-        let Some(Message { resp3, access, body }) = envelope::decode_atomic(commands) else {
+        let expansion = Expansion::of(commands, &*self.runtime);
+        let encoded = expansion.as_ref().map_or(commands, |expansion| &expansion.encoded);
+        let Some(Message { resp3, access, body }) = envelope::decode_atomic(encoded) else {
             return Some(Reply::Error(UNSUPPORTED).encode(false));
         };
         let mut executor =
@@ -83,7 +88,7 @@ impl Interpreter for CommandInterpreter {
             Body::Transaction { commands, watched, channels } => {
                 let mut reply = None;
                 if !has_changed(&executor.storage, &watched) {
-                    let commands: Vec<Args> = commands.into_iter().map(to_args).collect();
+                    let commands = abbreviation::to_commands(commands, expansion.as_ref());
                     let mut runner = ScriptRunner::new(self.runtime.clone(), resp3, channels);
                     let outcome = transaction::run(&mut executor, &commands, resp3, Some(&mut runner));
                     reply = Some(runner.finish(outcome));
@@ -118,16 +123,13 @@ impl Interpreter for CommandInterpreter {
         self.runtime.serve_cache(request)
     }
 
-    fn abbreviate(&self, command: &Bytes) -> Option<Bytes> {
-        abbreviation::abbreviate(command, |source| self.runtime.id_if_reused(source))
-    }
-
     fn omitted_scripts(&self, command: &Bytes) -> Vec<ScriptId> {
         abbreviation::omitted_scripts(command)
     }
 
-    fn expand(&self, command: &Bytes, sources: &[Bytes]) -> Option<Bytes> {
-        abbreviation::expand(command, sources)
+    fn pin_scripts(&self, command: &Bytes, sources: &[(ScriptId, Bytes)]) -> Bytes {
+        let pins = sources.iter().map(|(id, source)| self.runtime.pin(*id, source));
+        abbreviation::with_pins(command.clone(), pins.collect())
     }
 }
 
@@ -138,7 +140,7 @@ fn rejection(error: CommandError) -> Effect {
 
 fn run_on_key(caller: Caller, args: &[Bytes], inputs: Inputs<'_>) -> Result<Effect, CommandError> {
     let command = table::find_forwarded(args)?;
-    let storage = OneKey::new(command.keys_of(args).next().cloned(), inputs.current.cloned(), caller)?;
+    let storage = OneKey::of_inputs(command.keys_of(args).next().cloned(), inputs, caller)?;
     let mut executor = Executor::new(storage, inputs.into());
     let reply = Reply::from(executor.run(command, args)).encode(caller.resp3);
     Ok(Effect { change: executor.storage.finish(), reply, is_overwrite: command.is_overwrite(args) })
@@ -151,7 +153,7 @@ fn transact_on_key(
     inputs: Inputs<'_>,
     scripts: Option<&mut ScriptRunner>,
 ) -> (KeyChange, TransactionReply) {
-    let mut executor = match OneKey::new(key, inputs.current.cloned(), caller) {
+    let mut executor = match OneKey::of_inputs(key, inputs, caller) {
         Ok(storage) => Executor::new(storage, inputs.into()),
         Err(error) => return (KeyChange::Keep, TransactionReply::Aborted(error.text.into_owned())),
     };
@@ -216,6 +218,7 @@ mod tests {
             current,
             now_ms: NOW_MS,
             ttl_start_ms: NOW_MS,
+            has_siblings: false,
             seed: 0,
             default_expiry: None,
         })
@@ -287,6 +290,7 @@ mod tests {
                 current: Some(&set),
                 now_ms: NOW_MS,
                 ttl_start_ms: NOW_MS,
+                has_siblings: false,
                 seed,
                 default_expiry: None,
             })
@@ -299,8 +303,15 @@ mod tests {
     fn transaction(caller: Caller, lines: &[&str], current: Option<&LiveValue>) -> (KeyChange, Option<String>) {
         let split = |line: &&str| line.split(' ').map(|argument| argument.to_owned().into()).collect();
         let command = &envelope::encode_transaction(caller, &lines.iter().map(split).collect::<Vec<Args>>()).unwrap();
-        let effect =
-            interpret(Inputs { command, current, now_ms: NOW_MS, ttl_start_ms: NOW_MS, seed: 0, default_expiry: None });
+        let effect = interpret(Inputs {
+            command,
+            current,
+            now_ms: NOW_MS,
+            ttl_start_ms: NOW_MS,
+            has_siblings: false,
+            seed: 0,
+            default_expiry: None,
+        });
         match dynamomini_wire::blob::decode(&effect.reply).unwrap() {
             TransactionReply::Committed(_) => (effect.change, None),
             TransactionReply::Aborted(error) => (effect.change, Some(error)),
@@ -336,6 +347,7 @@ mod tests {
                 current: None,
                 now_ms: NOW_MS,
                 ttl_start_ms: NOW_MS,
+                has_siblings: false,
                 seed: 0,
                 default_expiry: None,
             });
@@ -357,6 +369,7 @@ mod tests {
                 current: None,
                 now_ms: NOW_MS,
                 ttl_start_ms: NOW_MS,
+                has_siblings: false,
                 seed: 0,
                 default_expiry: None,
             });

@@ -9,7 +9,7 @@
 //! A listener encodes its commands as an [`envelope`], and the [`interpreter`] of the node that has the keys decodes
 //! and runs them.
 
-mod abbreviation;
+pub mod abbreviation;
 pub mod access;
 pub mod args;
 pub mod command;

@@ -4,7 +4,7 @@
 #[macro_export]
 macro_rules! atomic_remedy {
     () => {
-        "make the namespace atomic (`dev --atomic`, `init --atomic`, or `dynamomini namespace set NAME --atomic true`)"
+        "make the namespace atomic (`dynamomini namespace set NAME --atomic true`)"
     };
     ($alternative:literal) => {
         concat!($crate::atomic_remedy!(), ", or ", $alternative)

@@ -60,7 +60,7 @@ pub enum ErrorKind {
     Denied,
     /// The command cannot run on several keys.
     CrossSlot,
-    /// The transaction exceeds a limit of an atomic namespace.
+    /// The transaction exceeds a limit of an atomic namespace, or the free memory of its sequencer.
     TooLarge,
     /// Any other error, including every error reply that an owner of the key has produced.
     Other,
@@ -79,6 +79,10 @@ impl CommandError {
     /// changed anything.
     pub const READ_UNAVAILABLE: Self =
         Self { text: Cow::Borrowed("UNAVAILABLE the owners of the key did not respond"), kind: ErrorKind::Unavailable };
+    /// The error for a command that would return or change only one of a key's concurrent values.
+    pub const SIBLINGS: Self = Self::from_static(
+        "CONFLICT the key has several concurrent values; read them with `dynamomini get`, and replace them with SET or DEL",
+    );
     pub const NO_SUCH_KEY: Self = Self::from_static("ERR no such key");
     pub const MALFORMED_REPLY: Self = Self {
         text: Cow::Borrowed("UNCERTAIN the node that ran the command sent a malformed reply"),
@@ -139,6 +143,9 @@ impl CommandError {
             error if error.code() == Some(ErrorCode::Loading) => Self::prefixed("LOADING", error.bare_reason()),
             error if error.code() == Some(ErrorCode::TransactionTooLarge) => {
                 Self { kind: ErrorKind::TooLarge, ..Self::err(error) }
+            }
+            error if error.code() == Some(ErrorCode::TransactionOutOfMemory) => {
+                Self { kind: ErrorKind::TooLarge, ..Self::prefixed("OOM", error) }
             }
             error if error.retry_after().is_some() => Self::prefixed("RATELIMITED", error),
             error if error.is_full() || error.is_over_quota() => Self::prefixed("OOM", error),

@@ -48,6 +48,9 @@ pub trait ScriptRuntime: Send + Sync {
 
     /// Returns the ID of a script if it is cached and has been used again since it was added.
     fn id_if_reused(&self, source: &[u8]) -> Option<ScriptId>;
+
+    /// Keeps a script available to [`ScriptRequest::Fetch`] for as long as the result exists, whatever the cache evicts.
+    fn pin(&self, id: ScriptId, source: &[u8]) -> Arc<Bytes>;
 }
 
 /// One of the four commands that run a script.

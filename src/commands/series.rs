@@ -21,7 +21,7 @@ use crate::{limits, table};
 pub(super) fn run(caller: Caller, commands: &[Args], inputs: Inputs<'_>) -> Result<Effect, CommandError> {
     let first = commands.first().ok_or(UNSUPPORTED)?;
     let key = table::find_forwarded(first)?.keys_of(first).next().cloned();
-    let mut executor = Executor::new(OneKey::new(key, inputs.current.cloned(), caller)?, inputs.into());
+    let mut executor = Executor::new(OneKey::of_inputs(key, inputs, caller)?, inputs.into());
     let mut outputs = Vec::new();
     let mut is_overwrite = false;
     let mut work = 0;
@@ -67,8 +67,15 @@ mod tests {
         let command = &envelope::encode_series(caller, &commands.iter().collect::<Vec<_>>());
         assert!(!envelope::is_expensive(command));
         let current = LiveValue { value: "1".repeat(length).into(), expires_at: None };
-        let inputs =
-            Inputs { command, current: Some(&current), now_ms: 1, ttl_start_ms: 1, seed: 0, default_expiry: None };
+        let inputs = Inputs {
+            command,
+            current: Some(&current),
+            has_siblings: false,
+            now_ms: 1,
+            ttl_start_ms: 1,
+            seed: 0,
+            default_expiry: None,
+        };
         let effect = interpreter().interpret(inputs);
 
         let outputs = envelope::decode_series_reply(&effect.reply).unwrap();

@@ -26,7 +26,7 @@ use crate::access::Access;
 use crate::command::{Flag, KeyAccess, Run};
 use crate::envelope::{ScriptedReply, TransactionReply};
 use crate::interpreter::CommandInterpreter;
-use crate::lua::{Abort, ScriptLimits};
+use crate::lua::{Abort, ScriptLimits, sha1};
 use crate::message::{Body, Message};
 use crate::script::ScriptRuntime;
 use crate::table::COMMANDS;
@@ -34,11 +34,19 @@ use crate::{envelope, limits};
 
 const NOW_MS: u64 = 1_000_000;
 
-struct FixedRuntime;
+#[derive(Default)]
+pub(crate) struct FixedRuntime {
+    /// The contents of the script cache.
+    pub(crate) scripts: Vec<Bytes>,
+}
 
 impl ScriptRuntime for FixedRuntime {
-    fn id_if_reused(&self, _: &[u8]) -> Option<ScriptId> {
-        None
+    fn id_if_reused(&self, source: &[u8]) -> Option<ScriptId> {
+        self.scripts.iter().any(|cached| cached == source).then(|| sha1(source))
+    }
+
+    fn pin(&self, _: ScriptId, source: &[u8]) -> Arc<Bytes> {
+        Arc::new(Bytes::copy_from_slice(source))
     }
 
     fn limits(&self, _: bool) -> ScriptLimits {
@@ -61,13 +69,14 @@ impl ScriptRuntime for FixedRuntime {
 
     fn report_command(&self, _: &[u8]) {}
 
-    fn serve_cache(&self, _: ScriptRequest) -> Option<Bytes> {
-        None
+    fn serve_cache(&self, request: ScriptRequest) -> Option<Bytes> {
+        let ScriptRequest::Fetch(id) = request else { return None };
+        self.scripts.iter().find(|source| sha1(source) == id).cloned()
     }
 }
 
 pub(super) fn interpreter() -> CommandInterpreter {
-    CommandInterpreter::new(Arc::new(FixedRuntime))
+    CommandInterpreter::new(Arc::new(FixedRuntime::default()))
 }
 
 type Entries = BTreeMap<Bytes, LiveValue>;
@@ -187,7 +196,7 @@ fn run_as(map: &Arc<Map>, access: Access, lines: &str) -> String {
     *map.exempt_writes.lock() = 0;
     let seed = StdRng::seed_from_u64(*map.transactions.lock()).random();
     let encoded = interpreter().transact(TransactionInputs {
-        commands: &envelope::encode_atomic(&Message { resp3: false, access, body }, false),
+        commands: &envelope::encode_atomic(&Message { resp3: false, access, body }, false, &Default::default()),
         store: map.clone(),
         now_ms: NOW_MS,
         ttl_start_ms: NOW_MS,

@@ -16,3 +16,4 @@ pub mod limits;
 pub mod log_limiter;
 pub mod meter;
 pub mod text;
+pub mod time_bounds;

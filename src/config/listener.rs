@@ -18,8 +18,6 @@ pub struct RedisListener {
     pub advertise: Option<HostPort>,
     /// The kind of Redis server that the node appears to be to clients.
     pub mode: RedisMode,
-    /// The namespaces selected by `SELECT 0`, `SELECT 1` and so on. Never empty.
-    pub databases: Vec<Namespace>,
     /// Key prefixes that route to a fixed namespace, regardless of the selected database.
     pub prefixes: Vec<(String, Namespace)>,
     /// Whether a transaction on several keys is split by key instead of being rejected.
@@ -28,10 +26,12 @@ pub struct RedisListener {
     pub users: Option<PathBuf>,
     /// Whether connections use TLS. Always true unless the address is a loopback address.
     pub tls: bool,
-    /// Whether the commands of a connection run one at a time.
-    pub ordered_pipelines: bool,
-    /// Whether subscribers are disconnected when they may have missed a message.
-    pub disconnects_at_gap: bool,
+    /// Whether a command on several keys is split by key instead of being rejected.
+    pub splits_commands: bool,
+    /// The order of pipelined commands, if the operator has set it.
+    pub pipelines: Option<Pipelines>,
+    /// The action when subscribers may have missed a message.
+    pub missed_messages: MissedMessages,
     /// Whether a client is disconnected instead of getting an error while an atomic namespace is unavailable.
     pub disconnects_in_outage: bool,
     /// The master name for Sentinel clients, if the node answers them.
@@ -41,7 +41,7 @@ pub struct RedisListener {
 /// The values of `redis.mode`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RedisMode {
-    /// Redis Cluster clients are accepted, but a `SCAN` on any node returns all keys.
+    /// Redis Cluster clients see one master, and a `SCAN` on any node returns all keys.
     Mixed,
     /// Cluster support is disabled.
     Standalone,
@@ -49,16 +49,50 @@ pub enum RedisMode {
     Cluster,
 }
 
-/// Builds the listener configuration if `listen.redis` is set. The namespaces in `redis.databases` and `redis.prefixes`
-/// need not exist yet, because they may be created at run time.
+/// The values of `redis.pipelines`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pipelines {
+    /// Commands on different keys may overtake each other.
+    Concurrent,
+    /// Only reads overlap.
+    OrderedWrites,
+    /// Commands run one at a time.
+    Ordered,
+}
+
+/// The values of `redis.missed_messages`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MissedMessages {
+    /// Subscribers stay connected.
+    Count,
+    /// Subscribers are disconnected if messages are known to be lost.
+    DisconnectIfLost,
+    /// Subscribers are disconnected if messages may be lost.
+    Disconnect,
+}
+
+/// Returns the namespaces in `redis.databases`. They need not exist yet, because they may be created at run time.
+pub(super) fn configured_databases(merged: &MergedSettings) -> Vec<Namespace> {
+    merged.text("redis.databases").and_then(|text| databases(text).ok()).unwrap_or_default()
+}
+
+/// Builds the listener configuration if `listen.redis` is set.
 pub(super) fn build(merged: &mut MergedSettings) -> Option<RedisListener> {
     let address: SocketAddr = merged.parsed("listen.redis")?;
-    let databases = databases(merged.text("redis.databases")?).ok()?;
     let prefixes = merged.text("redis.prefixes").map(prefixes).transpose().ok()?.unwrap_or_default();
 
     let wants_tls = merged.get("redis.tls").is_some_and(|found| found.value == Value::Bool(true));
     let tls = wants_tls || !address.ip().is_loopback();
-    let ordered_pipelines = merged.text("redis.pipelines") == Some("ordered");
+    let pipelines = merged.text("redis.pipelines").map(|text| match text {
+        "concurrent" => Pipelines::Concurrent,
+        "ordered" => Pipelines::Ordered,
+        _ => Pipelines::OrderedWrites,
+    });
+    let missed_messages = match merged.text("redis.missed_messages") {
+        Some("count") => MissedMessages::Count,
+        Some("disconnect") => MissedMessages::Disconnect,
+        _ => MissedMessages::DisconnectIfLost,
+    };
     let splits_transactions = merged.text("redis.transactions") == Some("per-key");
     let users = merged.path("redis.users");
     let mode = match merged.text("redis.mode") {
@@ -71,14 +105,14 @@ pub(super) fn build(merged: &mut MergedSettings) -> Option<RedisListener> {
         address,
         advertise,
         mode,
-        databases,
         prefixes,
         splits_transactions,
         users,
         tls,
-        ordered_pipelines,
-        disconnects_at_gap: merged.text("redis.missed_messages") == Some("disconnect"),
-        disconnects_in_outage: mode == RedisMode::Standalone && merged.text("redis.outages") == Some("disconnect"),
+        splits_commands: merged.text("redis.multi_key") == Some("per-key"),
+        pipelines,
+        missed_messages,
+        disconnects_in_outage: mode != RedisMode::Cluster && merged.text("redis.outages") == Some("disconnect"),
         sentinel_name: merged.text("redis.sentinel_name").map(str::to_owned),
     })
 }

@@ -52,6 +52,8 @@ pub struct NodeConfig {
     pub atomic_namespaces: BTreeSet<Namespace>,
     /// The Redis protocol listener, or `None` if it is disabled.
     pub redis: Option<RedisListener>,
+    /// The namespaces of the first Redis databases. If it is empty, the cluster determines database 0.
+    pub redis_databases: Vec<Namespace>,
     /// The rate limits for clients and namespaces.
     pub rate_limits: RateLimits,
     /// The maximum running time of a Lua script, unless the defaults apply.
@@ -291,6 +293,7 @@ pub(crate) fn build(merged: &mut MergedSettings) -> Option<NodeConfig> {
         namespaces,
         redis,
         rate_limits: rate_limits::build(merged),
+        redis_databases: listener::configured_databases(merged),
         script_timeout: merged.get("redis.script_timeout_ms").map(|_| millis(merged, "redis.script_timeout_ms")),
         script_memory: usize::try_from(merged.number("redis.script_memory_mib") << 20).ok()?,
         tls: tls?,

@@ -30,7 +30,7 @@ use crate::expiry::ExpiredRead;
 use crate::read::Read;
 use crate::read_level::{ReadLevel, ReadMode, Replicas};
 use crate::scope::{OwnedScope, RequestScope, Respond, StageTimings};
-use crate::{ClientKind, consensus, keyspace, level, policy, quorum_in, ring_of};
+use crate::{consensus, keyspace, level, policy, quorum_in, ring_of};
 
 /// The number of a request's keys that are read concurrently.
 const CONCURRENCY: usize = 16;
@@ -42,12 +42,11 @@ const MAJORITY_TIME_DIVISOR: u32 = 4;
 pub fn get(
     coordinator: &Arc<Coordinator>,
     request: GetRequest,
-    client_kind: ClientKind,
     scope: OwnedScope,
     respond: impl Respond<Vec<Result<KeyRead, ServeError>>>,
 ) {
     let span = tracing::debug_span!("coordinate_get", keys = request.keys.len()).entered();
-    let (get, keys) = match Get::new(coordinator, request, client_kind) {
+    let (get, keys) = match Get::new(coordinator, request) {
         Ok(validated) => validated,
         Err(error) => return respond(Err(error), &scope),
     };
@@ -80,7 +79,6 @@ struct Get {
     is_strict: bool,
     /// Whether the read falls back to the reachable nodes if it cannot get its quorum from the owners.
     is_sloppy: bool,
-    client_kind: ClientKind,
     headers_only: bool,
 }
 
@@ -89,7 +87,6 @@ impl Get {
     fn new(
         coordinator: &Arc<Coordinator>,
         GetRequest { namespace, keys, r, strict, sloppy, headers_only }: GetRequest,
-        client_kind: ClientKind,
     ) -> Result<(Self, Vec<Blob>), ServeError> {
         if keys.len() > limits::BATCH_KEYS_MAX {
             let text = format!("{} keys in one request, the limit is {}", keys.len(), limits::BATCH_KEYS_MAX);
@@ -107,18 +104,8 @@ impl Get {
             sloppy && !strict && allows_sloppy && needed.size() <= policy.n / 2 + 1 && !needed.needs_several_sites();
         coordinator.meters.gets.count(keys.len());
         let coordinator = coordinator.clone();
-        let get = Self {
-            coordinator,
-            view,
-            keyspace,
-            copies,
-            policy,
-            needed,
-            is_strict: strict,
-            is_sloppy,
-            client_kind,
-            headers_only,
-        };
+        let get =
+            Self { coordinator, view, keyspace, copies, policy, needed, is_strict: strict, is_sloppy, headers_only };
         Ok((get, keys))
     }
 
@@ -196,16 +183,7 @@ impl Get {
     }
 
     fn to_result(&self, location: &KeyLocation, found: &PartialState, wall_ms: u64) -> KeyRead {
-        let state = &found.state;
-        let mut read = match self.client_kind {
-            ClientKind::Native => to_get_result(self.policy.conflict, location.position, state, wall_ms),
-            // Return only the newest version, or nothing if that version has expired. Falling back to an older sibling
-            // would make a replaced value visible again.
-            ClientKind::SingleValue => {
-                self.coordinator.meters.siblings_left_out.count(usize::from(state.live(wall_ms).count() > 1));
-                to_get_result(ConflictPolicy::LastWriteWins, location.position, state, wall_ms)
-            }
-        };
+        let mut read = to_get_result(self.policy.conflict, location.position, &found.state, wall_ms);
         for sibling in &mut read.siblings {
             sibling.omitted_bytes = found.omitted_bytes(sibling.dot);
         }

@@ -26,7 +26,7 @@ use crate::machine::ResponseSender;
 use crate::put_context::PutContext;
 use crate::quorum::PutQuorum;
 use crate::shared::Shared;
-use crate::{ClientKind, consensus, has_quorums, joint_quorums, write_obstacle};
+use crate::{consensus, has_quorums, joint_quorums, write_obstacle};
 
 /// The coordinator's state for writing one key.
 #[derive(Clone)]
@@ -142,7 +142,7 @@ impl KeyWrite {
             value: item.value,
             condition: item.condition,
             context: item.context,
-            sees_newest_only: request.client_kind == ClientKind::SingleValue,
+            sees_newest_only: false,
         };
         let attempt = request.header.attempt.filter(|_| write.condition.is_some());
         let attempt = attempt.map(|number| Attempt { id: write.request, number });

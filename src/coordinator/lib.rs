@@ -87,15 +87,6 @@ use crate::scope::RequestScope;
 /// The error for an unknown namespace lists at most this many existing namespaces.
 const LISTED_NAMESPACES_MAX: usize = 20;
 
-/// The kind of client that a request comes from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ClientKind {
-    /// A client that sees siblings.
-    Native,
-    /// A client that sees one value per key, such as a Redis client.
-    SingleValue,
-}
-
 /// Returns the policy of a namespace.
 pub fn policy<'a>(view: &'a ClusterView, namespace: &Namespace) -> Result<&'a NamespacePolicy, ServeError> {
     view.policy(namespace).ok_or_else(|| unknown_namespace(view, namespace))

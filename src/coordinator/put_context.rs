@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 
 use crate::scope::{OwnedScope, RequestScope, Respond};
 use crate::shared::Shared;
-use crate::{ClientKind, level, limits, policy, quorums};
+use crate::{level, limits, policy, quorums};
 
 /// The maximum number of keys that one request reads from the other owners at the same time.
 const PEER_READ_CONCURRENCY: usize = 16;
@@ -31,8 +31,6 @@ pub struct ClientPut {
     pub age: Option<Duration>,
     /// See [`Write::resolves_duplicates`](dynamomini_wire::consensus::Write::resolves_duplicates).
     pub resolves_duplicates: bool,
-    /// The kind of client.
-    pub client_kind: ClientKind,
 }
 
 /// The validated settings that apply to all items of a request.
@@ -153,7 +151,6 @@ pub struct PutContext {
     pub(crate) is_retry: bool,
     /// The time between the first attempt and this one.
     pub(crate) age: Duration,
-    pub(crate) client_kind: ClientKind,
     pub(crate) resolves_duplicates: bool,
     pub(crate) mode: WriteMode,
     pub(crate) scope: OwnedScope,
@@ -198,7 +195,6 @@ impl PutContext {
             is_forwarded: put.is_forwarded,
             is_retry,
             age: put.age.unwrap_or(if is_retry { limits::RETRY_AGE_ASSUMED } else { Duration::ZERO }),
-            client_kind: put.client_kind,
             resolves_duplicates: put.resolves_duplicates && !put.is_forwarded,
             mode: put.mode,
             scope,

@@ -76,6 +76,8 @@ pub(crate) struct Read {
     records: SmallVec<[(u64, PartialState); 1]>,
     /// Whether a replica has declined to confirm its record.
     is_unconfirmed: bool,
+    /// Whether the replicas have reported different digests.
+    has_met_stale_replica: bool,
     /// Whether the local replica has declined to confirm a large record. Fetching that record from another replica would
     /// take longer than letting the proposer confirm it.
     has_large_local_record: bool,
@@ -162,8 +164,15 @@ impl StateMachine for Read {
             (Event::Response(node, Response::Stored(stored)), _) => return self.on_repaired(node, stored, step),
             (Event::Response(_, Response::Applied(applied)), _) => {
                 step.shared.record_stage(&self.scope.stages, Stage::GetMerge, step.since(self.started));
-                let state = applied.and_then(|applied| consensus::read::state(step.shared, &self.key, applied));
-                return self.finish(state.map(PartialState::from));
+                return match applied.and_then(|applied| consensus::read::state(step.shared, &self.key, applied)) {
+                    // The proposer needs only a majority, which may not include the stale replica that this read has met.
+                    Ok(state) if self.has_met_stale_replica && !self.is_from_leader && state != Siblings::new() => {
+                        self.level.mode = ReadMode::Plain;
+                        step.next_phase();
+                        self.repair(state, step)
+                    }
+                    state => self.finish(state.map(PartialState::from)),
+                };
             }
             (Event::Start | Event::Response(..), _) => return Status::Running,
         };
@@ -202,6 +211,7 @@ impl Read {
             hedge_delay: Duration::ZERO,
             records: SmallVec::new(),
             is_unconfirmed: false,
+            has_met_stale_replica: false,
             has_large_local_record: false,
             memory: None,
         }
@@ -396,6 +406,7 @@ impl Read {
             GetStep::Differ(_) => {
                 coverage::reached(Branch::DigestMismatch);
                 shared.meters.digest_mismatches.increment();
+                self.has_met_stale_replica = true;
             }
         }
         // If the latest write was a put, the replicas probably have the same ballot.

@@ -15,7 +15,6 @@ use dynamomini_replica::health_status;
 use dynamomini_replica::locator::KeyLocation;
 use dynamomini_replica::read_gate::ReadScope;
 use dynamomini_replica::stats::Stage;
-use dynamomini_wire::blob::Blob;
 use dynamomini_wire::command::Interpreter;
 use dynamomini_wire::consensus::Submission;
 use dynamomini_wire::error::ServeError;
@@ -150,15 +149,6 @@ impl Shared {
     pub(crate) fn has_script(&self, submission: &Submission) -> bool {
         let Some(interpreter) = self.interpreter.get() else { return false };
         submission.commands().any(|command| interpreter.is_expensive(&command.encoded))
-    }
-
-    /// Replaces the large scripts of a command with their IDs, if the node that will receive it can restore them.
-    pub fn abbreviate(&self, command: &mut Blob, receiver: NodeId) {
-        if let Some(abbreviated) = self.interpreter.get().and_then(|interpreter| interpreter.abbreviate(&command.0))
-            && self.peer(receiver).is_newer_than_0_4()
-        {
-            *command = Blob(abbreviated);
-        }
     }
 
     /// Returns a new request ID.

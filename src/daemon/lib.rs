@@ -30,6 +30,7 @@ use dynamomini_config::merge::Inputs;
 use dynamomini_config::{ConfigError, HostChecks, NodeConfig, Problem, load_node};
 use dynamomini_gossip::members::gossip::{Bootstrap, GossipParts};
 use dynamomini_gossip::members::keys;
+use dynamomini_model::types::Copies;
 use dynamomini_node::admin::Admin;
 use dynamomini_node::{AdmissionLimits, Founding, Node, Parts, ProcessHost};
 use dynamomini_placement::view::ClusterView;
@@ -205,6 +206,7 @@ async fn start(
     let node = Node::start(assemble(config, endpoint, cluster, gossip, engine, process, claim.founding), env).await?;
     node.limit_memory(MemoryProbe::system(config.storage.memory_limit));
     node.make_atomic(config.atomic_namespaces.clone());
+    node.set_redis_databases(config.redis_databases.clone());
     admin_state.set_node(node.observer());
     warn_about_ignored_namespaces(config, &node.local().view());
     let redis_tasks = env.child();
@@ -297,7 +299,9 @@ fn warn_about_ignored_namespaces(config: &NodeConfig, view: &ClusterView) {
     for (name, configured) in config.namespaces.iter().filter(|(name, _)| view.catalog().overrides(name)) {
         // An atomic namespace has fixed values for some settings, wherever the others come from.
         let expected = if view.is_atomic(name) { configured.as_atomic() } else { configured.clone() };
-        if view.policy(name) != Some(&expected) {
+        // The policy counts the copies that exist, which depend on the nodes and the sites.
+        let has_settings = view.policy(name).is_some_and(|policy| *policy == expected.with_copies(policy.n));
+        if !has_settings || view.copies(name) != Some(Copies::settled(configured.n)) {
             tracing::warn!(
                 "ignoring namespaces.{name} in the configuration, because the namespace was changed or dropped at run \
                  time; see `dynamomini namespace list`"

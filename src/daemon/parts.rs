@@ -13,7 +13,7 @@ use dynamomini_config::value::HostPort;
 use dynamomini_gossip::members::gossip::GossipParts;
 use dynamomini_gossip::swim;
 use dynamomini_model::types::Namespace;
-use dynamomini_node::{Founding, OwnershipParts, Timeouts};
+use dynamomini_node::{Founding, OwnershipParts, RedisMapping, Timeouts};
 use dynamomini_ownership::JoinRole;
 use dynamomini_placement::layout::Layout;
 use dynamomini_storage::{RedisSecrets, RedisTls, RedisTlsIdentity, StoreConfig, StoreIdentity};
@@ -37,7 +37,13 @@ pub(super) fn ownership(config: &NodeConfig, gossip: &GossipParts, founding: Fou
     let GossipParts { quic, zone, weight, .. } = gossip;
     let joining = JoinRole { quic: quic.clone(), zone: zone.clone(), is_site_set: config.is_site_set, weight: *weight };
     let joining = (config.auto_join && *weight > 0).then_some(joining);
-    OwnershipParts { data_dir: Some(config.data_dir.clone()), joining, founding }
+    // A host that joins later without the founder's settings must find the same database 0.
+    let redis_mapping = match config.redis_databases.first() {
+        Some(first) => RedisMapping::of(first).unwrap_or(RedisMapping::Shared),
+        None if config.atomic_namespaces.contains(&Namespace::default()) => RedisMapping::Shared,
+        None => RedisMapping::Separate,
+    };
+    OwnershipParts { data_dir: Some(config.data_dir.clone()), joining, founding, redis_mapping }
 }
 
 /// Binds the gossip socket and builds the gossip settings.

@@ -3,9 +3,9 @@
 use std::net::{IpAddr, SocketAddr};
 
 use dynamomini_config::NodeConfig;
-use dynamomini_config::listener::RedisMode;
+use dynamomini_config::listener::{MissedMessages, Pipelines, RedisMode};
 use dynamomini_config::value::HostPort;
-use dynamomini_resp::{Mode, RespListener, ScriptSettings, Settings, TransactionMode, Users};
+use dynamomini_resp::{GapPolicy, Mode, PipelineOrder, RespListener, ScriptSettings, Settings, TransactionMode, Users};
 
 /// Binds the Redis port, if one is configured, and loads the users file. This runs before the node starts, so that
 /// neither step can fail after the node has joined the cluster.
@@ -22,7 +22,7 @@ pub(super) async fn bind(config: &NodeConfig) -> anyhow::Result<Option<(RespList
             RedisMode::Cluster => Mode::Cluster,
         },
         slowlog_threshold: config.log.slow,
-        databases: listener_config.databases.clone(),
+        databases: config.redis_databases.clone(),
         prefixes: listener_config.prefixes.clone(),
         users: load_users(config)?,
         transactions: if listener_config.splits_transactions {
@@ -32,8 +32,17 @@ pub(super) async fn bind(config: &NodeConfig) -> anyhow::Result<Option<(RespList
         },
         timeout: config.timeouts.request,
         scripts: script_limits(config),
-        ordered_pipelines: listener_config.ordered_pipelines,
-        disconnects_at_gap: listener_config.disconnects_at_gap,
+        splits_commands: listener_config.splits_commands,
+        pipelines: listener_config.pipelines.map(|pipelines| match pipelines {
+            Pipelines::Concurrent => PipelineOrder::Concurrent,
+            Pipelines::OrderedWrites => PipelineOrder::Writes,
+            Pipelines::Ordered => PipelineOrder::All,
+        }),
+        disconnects_at: match listener_config.missed_messages {
+            MissedMessages::Count => GapPolicy::Never,
+            MissedMessages::DisconnectIfLost => GapPolicy::KnownLoss,
+            MissedMessages::Disconnect => GapPolicy::AnyGap,
+        },
         disconnects_in_outage: listener_config.disconnects_in_outage,
         sentinel_name: listener_config.sentinel_name.clone(),
     };

@@ -253,7 +253,7 @@ fn lost_quorum_is_the_first_finding() {
     assert_eq!(only(diagnose_outage(1).findings).kind, Kind::MemberDown);
     let Diagnosis { findings, availability, .. } = diagnose_outage(2);
     let summary = format!("{} of 1024 partitions have no quorum", availability[0].minority);
-    let fragments = [&*summary, "n1 and n2 are unavailable", "in namespaces carts and default;"];
+    let fragments = [&*summary, "n1 and n2 are unavailable", "in namespaces carts and default\n"];
     assert_finding(&findings[0], Kind::NoQuorum, Severity::Critical, &["n1", "n2"], &fragments);
     let expected = "namespace orders: 0 of 1024 partitions have all replicas, 1024 only a quorum, and 0 no quorum";
     assert_eq!(availability[1].to_string(), expected);

@@ -1,4 +1,4 @@
-//! Restores the scripts that another node has replaced with their IDs in the commands of a request.
+//! Obtains the scripts that another node has replaced with their IDs in the commands of a request.
 
 use bytes::Bytes;
 use dynamomini_common::coverage::Branch;
@@ -12,7 +12,7 @@ use dynamomini_wire::script::{ScriptId, ScriptRequest};
 
 use crate::core::Core;
 
-/// Checks whether a request needs [`expand`] before it can be served.
+/// Checks whether a request needs [`pin_scripts`] before it can be served.
 pub(crate) fn is_abbreviated(core: &Core, request: &Request) -> bool {
     let Some(interpreter) = core.coordinator.interpreter.get() else { return false };
     let has_omitted = |command: &Blob| !interpreter.omitted_scripts(&command.0).is_empty();
@@ -25,8 +25,8 @@ pub(crate) fn is_abbreviated(core: &Core, request: &Request) -> bool {
     }
 }
 
-/// Restores the scripts of a request, and returns their size. A script that is not cached is fetched from the sender.
-pub(crate) async fn expand(
+/// Pins the omitted scripts of a request, and returns the size of those that had to be fetched from the sender.
+pub(crate) async fn pin_scripts(
     core: &Core,
     request: &mut Request,
     sender: NodeId,
@@ -51,24 +51,24 @@ pub(crate) async fn expand(
                     coverage::reached(Branch::OmittedScriptFetched);
                     let source = fetch(core, id, sender, options).await?;
                     interpreter.serve_script(ScriptRequest::Store(Blob(source.clone())));
+                    source_bytes += source.len();
                     source
                 }
             };
-            source_bytes += source.len();
             if source_bytes > limits::FRAME_MAX {
                 let limit = limits::FRAME_MAX;
                 return Err(ServeError::Invalid(format!("the scripts of the request exceed {limit} bytes")));
             }
-            sources.push(source);
+            sources.push((id, source));
         }
-        if let Some(expanded) = interpreter.expand(&command.0, &sources) {
-            *command = Blob(expanded);
+        if !sources.is_empty() {
+            *command = Blob(interpreter.pin_scripts(&command.0, &sources));
         }
     }
     Ok(source_bytes)
 }
 
-/// Fetches a script from the sender of a request. If the sender has evicted it, its next attempt includes the source.
+/// Fetches a script from the sender of a request.
 async fn fetch(core: &Core, id: ScriptId, sender: NodeId, options: CallOptions) -> Result<Bytes, ServeError> {
     let reason = match core.peers.request(sender, Request::Script(ScriptRequest::Fetch(id)), options).await {
         Ok(Reply::Script(Some(source))) => return Ok(source.0),

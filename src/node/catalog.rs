@@ -5,6 +5,7 @@ use std::sync::Arc;
 use dynamomini_model::types::ConflictPolicy;
 use dynamomini_ownership::discard;
 use dynamomini_placement::catalog::CatalogChange;
+use dynamomini_placement::redis_databases::RedisDatabases;
 use dynamomini_transport::Identity;
 use dynamomini_wire::catalog::{CatalogReply, CatalogRequest, NamespacesReport};
 use dynamomini_wire::error::ServeError;
@@ -58,8 +59,19 @@ pub(super) fn enforce_revocations(core: &Core) {
     });
 }
 
+/// Applies the Redis mapping of the current catalog, and of every later one.
+pub(super) fn follow_redis_mapping(core: &Core) {
+    let mapping = core.repairer.redis_mapping().clone();
+    core.views.on_catalog(move |catalog| mapping.set_replacement(catalog.choices.redis_mapping));
+}
+
 fn namespaces(core: &Core) -> NamespacesReport {
     let view = core.view();
     let deleting = discard::pending(&core.rebalancer, view.catalog());
-    NamespacesReport::new(&view, |keyspace| core.replica.usage().estimate(keyspace), deleting)
+    let mut report = NamespacesReport::new(&view, |keyspace| core.replica.usage().estimate(keyspace), deleting);
+    let mapping = core.repairer.redis_mapping().get();
+    let configured = core.redis_databases.get().cloned().unwrap_or_default();
+    report.lacks_redis_mapping = mapping.is_none() && configured.is_empty();
+    report.redis_databases = RedisDatabases { configured, mapping: mapping.unwrap_or_default() };
+    report
 }

@@ -15,7 +15,6 @@ use dynamomini_ownership::Rebalancer;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use crate::core::Core;
 use crate::exclusion::ExclusionState;
 
 /// The maximum time for which the gate stays closed while connections to peers are still being opened. Some of those
@@ -91,26 +90,6 @@ impl ClientGate {
     fn open(&self, open_for: u32) {
         self.open_for.store(open_for, Ordering::Release);
         self.opened.notify_waiters();
-    }
-}
-
-impl Core {
-    /// Checks whether the gate is open for a request that arrived at the given time, and the cluster's time is known.
-    pub(crate) fn is_current(&self, arrived: Instant) -> bool {
-        self.client_gate.is_open(arrived) && self.env.clock().is_known()
-    }
-
-    /// Waits until the gate is open, and then for the cluster's time.
-    pub(crate) async fn wait_until_current(&self) {
-        self.client_gate.pass().await;
-        self.wait_for_time().await;
-    }
-
-    /// Waits briefly for the cluster's time if it is unknown, unless no member is connected.
-    pub(crate) async fn wait_for_time(&self) {
-        if !self.env.clock().is_known() {
-            self.gossip.wait_for_clocks().await;
-        }
     }
 }
 

@@ -8,7 +8,7 @@ use dynamomini_common::headroom::Headroom;
 use dynamomini_common::log_limiter::LogLimiter;
 use dynamomini_coordinator::Coordinator;
 use dynamomini_handles::NodeHandles;
-use dynamomini_model::types::NodeId;
+use dynamomini_model::types::{Namespace, NodeId};
 use dynamomini_ownership::Rebalancer;
 use dynamomini_placement::layout::Layout;
 use dynamomini_repair::Repairer;
@@ -41,6 +41,8 @@ pub(crate) struct Core {
     pub(crate) rebalancer: Arc<Rebalancer>,
     /// The initial layout according to this node's configuration.
     pub(crate) founding_layout: Layout,
+    /// The namespaces in the setting `redis.databases`.
+    pub(crate) redis_databases: OnceLock<Vec<Namespace>>,
     pub(crate) timeouts: Timeouts,
     /// Holds client requests after startup and after a pause, until the node has caught up with its peers.
     pub(crate) client_gate: ClientGate,
@@ -70,6 +72,26 @@ pub(crate) struct Core {
     pub(crate) started: Instant,
     /// The clients that are waiting for a change to the cluster view.
     pub(crate) watchers: Watchers,
+}
+
+impl Core {
+    /// Checks whether the gate is open for a request that arrived at the given time, and the cluster's time is known.
+    pub(crate) fn is_current(&self, arrived: Instant) -> bool {
+        self.client_gate.is_open(arrived) && self.env.clock().is_known()
+    }
+
+    /// Waits until the gate is open, and then for the cluster's time.
+    pub(crate) async fn wait_until_current(&self) {
+        self.client_gate.pass().await;
+        self.wait_for_time().await;
+    }
+
+    /// Waits briefly for the cluster's time if it is unknown, unless no member is connected.
+    pub(crate) async fn wait_for_time(&self) {
+        if !self.env.clock().is_known() {
+            self.gossip.wait_for_clocks().await;
+        }
+    }
 }
 
 impl Deref for Core {

@@ -65,8 +65,9 @@ use dynamomini_model::types::{ClusterName, Namespace, NodeName};
 use dynamomini_ownership::{JoinRole, Ownership, Rebalancer};
 use dynamomini_placement::catalog::Catalog;
 use dynamomini_placement::layout::Layout;
+pub use dynamomini_placement::redis_databases::RedisMapping;
 use dynamomini_placement::view::{ClusterView, ViewError};
-pub use dynamomini_repair::recovery::Founding;
+pub use dynamomini_repair::recovery::{ClusterMapping, Founding};
 use dynamomini_repair::{Repairer, recovery};
 use dynamomini_replica::in_flight::InFlight;
 use dynamomini_replica::locator::KeyLocator;
@@ -161,6 +162,8 @@ pub struct OwnershipParts {
     pub joining: Option<JoinRole>,
     /// Whether the node may start a new cluster, if it is a founding member with an empty store.
     pub founding: Founding,
+    /// The Redis mapping of a cluster that this node founds.
+    pub redis_mapping: RedisMapping,
 }
 
 /// An error from starting a node.
@@ -278,7 +281,7 @@ impl Node {
         let env = &env.with_clock(Arc::default());
         let Parts { cluster, engine, endpoint, links, timeouts, admission_limits, clock_drift, hints_max, .. } = parts;
         let Parts { gossip, process, trees: trees_path, .. } = parts;
-        let OwnershipParts { data_dir, joining, founding } = parts.ownership;
+        let OwnershipParts { data_dir, joining, founding, redis_mapping } = parts.ownership;
         let (ownership, saved, catalog) = Ownership::open(data_dir.as_deref(), &cluster).map_err(StartError::Layout)?;
 
         let id = ClusterHash::node_id(&cluster.node);
@@ -321,7 +324,8 @@ impl Node {
         };
 
         let ownership = Arc::new(ownership);
-        let repairer = Repairer::new(base.clone(), ownership.clone(), timeouts.replica, data_dir, founding, env);
+        let repairer =
+            Repairer::new(base.clone(), ownership.clone(), timeouts.replica, data_dir, founding, redis_mapping, env);
         let replica_timeouts = ReplicaTimeouts { replica: timeouts.replica, hedge: timeouts.hedge };
         let coordinator = Coordinator::new(base.clone(), replica_timeouts);
         let headroom = base.replica.headroom.clone();
@@ -349,6 +353,7 @@ impl Node {
             redis_limitations: Arc::default(),
             client_lister: ClientLister::new(),
             redis_address: OnceLock::new(),
+            redis_databases: OnceLock::new(),
             sentinel_vote: parking_lot::Mutex::new(None),
             reports: ReportCache::default(),
             timeouts,
@@ -358,6 +363,7 @@ impl Node {
 
         let rate_limiter = core.rate_limiter.clone();
         core.views.on_catalog(move |catalog| rate_limiter.set_catalog_limits(catalog.rate_limits()));
+        catalog::follow_redis_mapping(&core);
         catalog::enforce_revocations(&core);
         dynamomini_ownership::restrict(&core.rebalancer).await;
         let gate_core = core.clone();
@@ -394,6 +400,11 @@ impl Node {
                 dynamomini_ownership::convert::run(self.core.rebalancer.clone(), namespaces, Box::new(check_keys));
             self.core.env.job("convert", job);
         }
+    }
+
+    /// Records the setting `redis.databases`, which imports, exports and backups ask for. Only the first call has an effect.
+    pub fn set_redis_databases(&self, namespaces: Vec<Namespace>) {
+        self.core.redis_databases.get_or_init(|| namespaces);
     }
 
     /// Returns a read-only handle to the node, which stays usable during shutdown.

@@ -7,8 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use dynamomini_common::env::ClusterClock;
-use dynamomini_common::env::millis;
+use dynamomini_common::env::{ClusterClock, millis};
 use dynamomini_common::headroom::Headroom;
 use dynamomini_coordinator::consensus;
 use dynamomini_coordinator::scope::StageTimings;
@@ -19,8 +18,10 @@ use dynamomini_model::event_flags::EventFlags;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::{Bucket, Consistency, Namespace, NamespaceUsage, NodeId, NodeName, TraceId};
 use dynamomini_model::version::RequestId;
-use dynamomini_placement::catalog::{CatalogChange, CatalogError, NamespaceSettings};
+use dynamomini_placement::catalog::{CatalogChange, CatalogError};
+use dynamomini_placement::redis_databases;
 use dynamomini_placement::view::ClusterView;
+use dynamomini_repair::recovery::ClusterMapping;
 use dynamomini_replica::stats::Stage;
 use dynamomini_replica::{stopped_midway, storage_error};
 use dynamomini_transport::trust::Verdict;
@@ -266,6 +267,7 @@ impl LocalClient {
                 .interpret(Inputs {
                     command: &command,
                     current: None,
+                    has_siblings: false,
                     now_ms,
                     ttl_start_ms: now_ms,
                     seed,
@@ -550,6 +552,16 @@ impl LocalClient {
         self.core().meters.values_stripped.get()
     }
 
+    /// Counts a read that has found several values for its key.
+    pub fn count_siblings_found(&self) {
+        self.core().meters.siblings_left_out.increment();
+    }
+
+    /// Checks whether this node is connected to too few owners of a namespace.
+    pub fn lacks_quorum(&self, namespace: &Namespace) -> bool {
+        readiness::quorum_problem(self.core(), &self.view(), namespace).is_some()
+    }
+
     /// Checks whether the node lacks the majority of an atomic namespace, or whether it was paused or cut off from an
     /// owner after `since`.
     pub fn has_had_outage(&self, since: Instant) -> bool {
@@ -578,15 +590,20 @@ impl LocalClient {
         self.core().wait_until_current().await;
     }
 
-    /// Creates a namespace with the settings of `template`, unless the namespace already exists. On success, this
-    /// node's cluster view includes the namespace. The caller is responsible for authorization.
+    /// Returns this node's knowledge of the cluster's Redis mapping.
+    pub fn redis_mapping(&self) -> &Arc<ClusterMapping> {
+        self.core().repairer.redis_mapping()
+    }
+
+    /// Creates the namespace of a Redis database, unless it already exists. `first` is that of database 0. On success,
+    /// this node's cluster view includes the namespace. The caller is responsible for authorization.
     ///
     /// # Errors
     /// Fails with a retryable error if there is no majority.
-    pub async fn create_namespace_like(
+    pub async fn create_redis_database(
         &self,
         namespace: &Namespace,
-        template: &Namespace,
+        first: &Namespace,
         deadline: Instant,
     ) -> Result<(), ServeError> {
         let view = self.view();
@@ -596,12 +613,7 @@ impl LocalClient {
             return Err(ServeError::Unavailable(format!("{down} of the {voters} voting members are down")));
         }
 
-        let change = CatalogChange::CreateNamespace {
-            namespace: namespace.clone(),
-            like: Some(template.clone()),
-            n: None,
-            settings: NamespaceSettings::default(),
-        };
+        let change = redis_databases::create_database(&view, namespace, first);
         match self.core().rebalancer.change_catalog(&change, deadline).await? {
             Ok(_) | Err(CatalogError::Exists { .. }) => Ok(()),
             Err(CatalogError::Limit(text)) => Err(ServeError::Limit(text)),

@@ -112,7 +112,7 @@ pub(crate) fn lacks_atomic_quorum(base: &NodeHandles) -> bool {
 
 /// Describes the problem if some of this node's partitions cannot reach the quorums of a namespace. An atomic namespace has
 /// one set of owners, which the other nodes must reach too.
-fn quorum_problem(base: &NodeHandles, view: &ClusterView, namespace: &Namespace) -> Option<String> {
+pub(crate) fn quorum_problem(base: &NodeHandles, view: &ClusterView, namespace: &Namespace) -> Option<String> {
     let disconnected: Vec<NodeId> = view.others().filter(|id| !base.peer(*id).is_connected()).collect();
     disconnected.first()?;
     let levels = Levels::of(view, namespace, view.local_site())?;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dynamomini_common::env::millis;
-use dynamomini_coordinator::ClientKind;
 use dynamomini_coordinator::scope::{OwnedScope, StageTimings, TraceIds};
 use dynamomini_model::types::TraceId;
 use dynamomini_placement::view::{Atomicity, ClusterView};
@@ -81,9 +80,9 @@ impl<'a> Caller<'a> {
         Self { deadline: self.arrived + timeout.saturating_sub(delay), ..self }
     }
 
-    /// Returns the kind of client. A caller without a QUIC connection is a client of another listener, such as Redis.
-    pub(super) fn client_kind(&self) -> ClientKind {
-        if self.peer.is_some() { ClientKind::Native } else { ClientKind::SingleValue }
+    /// Checks whether the caller is a client of another listener, such as Redis. Such a client has no QUIC connection.
+    pub(super) fn is_local(&self) -> bool {
+        self.peer.is_none()
     }
 
     /// Checks whether the client, after retrying a write, waits for the retry's result before it reports success.

@@ -10,9 +10,7 @@ use dynamomini_common::coverage::Branch;
 use dynamomini_common::{coverage, limits};
 use dynamomini_coordinator::scan::PageEnd;
 use dynamomini_coordinator::scope::{OwnedScope, RequestScope, Respond, StageTimings};
-use dynamomini_coordinator::{
-    ClientKind, ClientPut, consensus, direct_get, find_duplicates, key_pages, live_page, pass_on,
-};
+use dynamomini_coordinator::{ClientPut, consensus, direct_get, find_duplicates, key_pages, live_page, pass_on};
 use dynamomini_gossip::members::gossip;
 use dynamomini_gossip::members::peers::CallOptions;
 use dynamomini_model::hash::ClusterHash;
@@ -241,15 +239,8 @@ impl Serve {
         let atomic = |namespace: &Namespace| Some(&self.0.atomic).filter(|atomic| atomic.serves(&view, namespace));
         match request {
             Normalized::Write(ClientWrite { put, mode, age }) => {
-                let (resolves_duplicates, client_kind) = (caller.resolves_duplicates(), caller.client_kind());
-                let put = ClientPut {
-                    request: put,
-                    mode,
-                    is_forwarded: sender.is_some(),
-                    age,
-                    resolves_duplicates,
-                    client_kind,
-                };
+                let resolves_duplicates = caller.resolves_duplicates();
+                let put = ClientPut { request: put, mode, is_forwarded: sender.is_some(), age, resolves_duplicates };
                 match atomic(&put.request.namespace) {
                     Some(atomic) => atomic.put(put, scope, timed(Stage::PutQuorum, reply_with(Reply::Put, respond))),
                     None if view.awaits_sibling_count(&put.request.namespace) && conversion::may_add_sibling(&put) => {
@@ -260,13 +251,7 @@ impl Serve {
             }
             Normalized::Other(Request::Get(get)) => match atomic(&get.namespace) {
                 Some(atomic) => atomic.get(get, scope, timed(Stage::GetQuorum, reply_with(Reply::Get, respond))),
-                None => dynamomini_coordinator::get(
-                    coordinator,
-                    get,
-                    caller.client_kind(),
-                    scope,
-                    reply_with(Reply::Get, respond),
-                ),
+                None => dynamomini_coordinator::get(coordinator, get, scope, reply_with(Reply::Get, respond)),
             },
             // An operation from another node bypasses the sequencer. It is either for the register itself, or began
             // before the namespace became atomic.
@@ -309,7 +294,7 @@ impl Serve {
         {
             let sender = ClusterHash::node_id(name);
             let options = CallOptions { trace: traced.trace, deadline: caller.deadline, layout: None };
-            match Box::pin(abbreviation::expand(core, &mut traced.request, sender, options)).await {
+            match Box::pin(abbreviation::pin_scripts(core, &mut traced.request, sender, options)).await {
                 Ok(source_bytes) => caller.bytes += source_bytes,
                 Err(error) => return self.reject(&caller, Some(&traced), error),
             }
@@ -637,10 +622,7 @@ impl Serve {
         let span = tracing::debug_span!("coordinate_scan", limit);
         let coordinator = &self.0.coordinator;
         // The cursor of a Redis client is the number of a bucket.
-        let page_end = match caller.client_kind() {
-            ClientKind::SingleValue => PageEnd::AfterBucket,
-            ClientKind::Native => PageEnd::AtLimit,
-        };
+        let page_end = if caller.is_local() { PageEnd::AfterBucket } else { PageEnd::AtLimit };
         let mut page =
             dynamomini_coordinator::scan(coordinator, scan, page_end, coordinator.env.expiry_ms(), &|_| false, scope)
                 .instrument(span)

@@ -13,6 +13,7 @@ pub mod limits;
 #[cfg(feature = "server")]
 pub mod plan;
 pub mod quorum;
+pub mod redis_databases;
 pub mod ring;
 pub mod site_copies;
 pub mod view;

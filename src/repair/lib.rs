@@ -23,7 +23,10 @@ use std::time::Duration;
 
 use dynamomini_common::env::Env;
 use dynamomini_handles::NodeHandles;
+use dynamomini_placement::redis_databases::RedisMapping;
 use dynamomini_placement::view::ClusterView;
+use dynamomini_replica::locator::Owners;
+use dynamomini_wire::sync::TreeId;
 pub use jobs::start;
 use parking_lot::Mutex;
 use rand::Rng;
@@ -81,17 +84,31 @@ impl Repairer {
         replica_timeout: Duration,
         data_dir: Option<PathBuf>,
         founding: Founding,
+        redis_mapping: RedisMapping,
         env: &Env,
     ) -> Arc<Self> {
         Arc::new(Self {
             base,
             ownership,
             sync: Arc::new(SyncState::new(env)),
-            recovery: Recovery::new(data_dir, founding),
+            recovery: Recovery::new(data_dir, founding, redis_mapping),
             gc: Mutex::default(),
             replica_timeout,
             nonce: env.rng("life").next_u64(),
             started: Instant::now(),
         })
+    }
+
+    /// Checks whether the only copy of a tree was lost with this node's store, and no operator has accepted that. Serving
+    /// the tree would report its keys as missing.
+    pub(crate) fn is_unaccepted_loss(&self, tree: TreeId) -> bool {
+        self.recovery.has_lost_store()
+            && Owners::of(&self.view(), tree).read[..] == [self.id]
+            && !recovery::is_given_up(self, self.id)
+    }
+
+    /// Returns this node's knowledge of the cluster's Redis mapping.
+    pub fn redis_mapping(&self) -> &Arc<recovery::ClusterMapping> {
+        &self.recovery.redis_mapping
     }
 }

@@ -9,6 +9,7 @@ use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::{Bucket, Epoch, NodeId, PartitionId};
 use dynamomini_model::version::Stamp;
+use dynamomini_placement::redis_databases::RedisMapping;
 use dynamomini_storage::StorageKey;
 use dynamomini_wire::recovery::Checkpoint;
 use serde::de::DeserializeOwned;
@@ -40,6 +41,9 @@ pub struct OwnCheckpoint {
     /// Whether the node was catching up after the loss of its whole store.
     #[serde(skip)]
     pub has_lost_store: bool,
+    /// The mapping with which the cluster was founded.
+    #[serde(skip)]
+    pub redis_mapping: RedisMapping,
 }
 
 fn storage_key(node: NodeId, kind: &[u8], suffix: &[u8]) -> StorageKey {
@@ -63,16 +67,18 @@ pub(super) fn own_checkpoint_key(node: NodeId) -> StorageKey {
 
 /// Encodes the store's own checkpoint, followed by a byte which says that this release maintains the list of unvoted
 /// keys. Release 0.2.0 ignores that byte, and omits it when it records its own start after a downgrade. The last bytes are
-/// [`OwnCheckpoint::is_precaution`] and [`OwnCheckpoint::has_lost_store`].
+/// the fields that serde skips, in their order.
 pub(super) fn encode_own_checkpoint(hash: &ClusterHash, own: OwnCheckpoint) -> Bytes {
-    encode(hash, &(own, true, own.is_precaution, own.has_lost_store))
+    encode(hash, &(own, true, own.is_precaution, own.has_lost_store, own.redis_mapping))
 }
 
 /// Decodes the store's own checkpoint. Returns `None` if it is corrupt.
 pub(super) fn decode_own_checkpoint(hash: &ClusterHash, stored: &[u8]) -> Option<OwnCheckpoint> {
     let is_precaution = decode::<(OwnCheckpoint, bool, bool)>(hash, stored).is_some_and(|(.., flag)| flag);
-    let has_lost_store = decode::<(OwnCheckpoint, bool, bool, bool)>(hash, stored).is_some_and(|(.., flag)| flag);
-    Some(OwnCheckpoint { is_precaution, has_lost_store, ..decode(hash, stored)? })
+    let (has_lost_store, redis_mapping) = decode::<(OwnCheckpoint, bool, bool, (bool, RedisMapping))>(hash, stored)
+        .map(|(.., fields)| fields)
+        .unwrap_or_default();
+    Some(OwnCheckpoint { is_precaution, has_lost_store, redis_mapping, ..decode(hash, stored)? })
 }
 
 /// Checks whether the process that stored this checkpoint has maintained the list of unvoted keys.
@@ -256,6 +262,7 @@ mod tests {
             serving_reads: true,
             is_precaution: false,
             has_lost_store: false,
+            redis_mapping: RedisMapping::Shared,
         };
         assert!(!maintains_unvoted(&hash, &encode(&hash, &own)), "this is the format of 0.2.0");
         let stored = encode_own_checkpoint(&hash, own);

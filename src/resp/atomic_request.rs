@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use dynamomini_commands::abbreviation::OmittedScripts;
 use dynamomini_commands::access::Access;
 use dynamomini_commands::command::Command;
 use dynamomini_commands::message::{Body, Message, to_blobs};
@@ -12,18 +13,21 @@ use dynamomini_commands::storage::TOO_MANY_KEYS;
 use dynamomini_commands::{envelope, table};
 use dynamomini_model::collection::Value;
 use dynamomini_model::types::Namespace;
+use dynamomini_placement::redis_databases::is_unused;
 use dynamomini_transport::{Identity, Permission};
 use dynamomini_wire::blob::Blob;
 
-use crate::databases;
 use crate::scope::CommandScope;
 use crate::server::Server;
 
 /// Checks whether a namespace is atomic, or will be when its database is first used.
 pub(super) fn is_atomic(server: &Server, namespace: &Namespace) -> bool {
     let view = server.local.view();
-    let is_unused = databases::is_created_on_demand(namespace) && view.policy(namespace).is_none();
-    server.local.is_atomic(&view, if is_unused { server.database(0) } else { namespace })
+    if !is_unused(&view, namespace) {
+        return server.local.is_atomic(&view, namespace);
+    }
+    let first = server.database(0);
+    is_unused(&view, first) || server.local.is_atomic(&view, first)
 }
 
 /// Checks whether any key of a database is in an atomic namespace.
@@ -99,6 +103,17 @@ pub(super) async fn prepare(
         let grants = grants.iter().filter(|grant| grant.namespace.as_ref().is_none_or(|granted| granted == namespace));
         access.restrict(grants.map(|grant| (&grant.prefix[..], |permission| grant.permissions.contains(permission))));
     }
+    let omitted = match &body {
+        Body::Transaction { commands, .. } => OmittedScripts::of(commands, &*server.scripts),
+        _ => OmittedScripts::default(),
+    };
     let message = Message { resp3: scope.state.resp3, access, body };
-    Ok(envelope::encode_atomic(&message, is_expensive))
+    let encode = || envelope::encode_atomic(&message, is_expensive, &omitted);
+    if omitted.included_bytes == 0 {
+        return Ok(encode());
+    }
+    // An `EVALSHA` is much shorter than its script, so the size of the arguments does not cover the sources.
+    let mut memory = scope.budget.reservation();
+    memory.set(omitted.included_bytes)?;
+    Ok(memory.attach_to(encode()))
 }

@@ -131,7 +131,7 @@ impl MemoryBudget {
     pub(super) fn retain(self: &Arc<Self>, arg: &[u8]) -> Result<Bytes, CommandError> {
         let mut memory = self.reservation();
         memory.set(arg.len())?;
-        Ok(Bytes::from_owner(RetainedArg { bytes: arg.into(), _memory: memory }))
+        Ok(memory.attach_to(Bytes::copy_from_slice(arg)))
     }
 
     /// Checks whether the node has enough free memory for an idle connection to keep an empty buffer of `bytes`.
@@ -229,12 +229,12 @@ fn server_limit_reached() -> CommandError {
     ))
 }
 
-struct RetainedArg {
-    bytes: Box<[u8]>,
+struct ChargedBytes {
+    bytes: Bytes,
     _memory: Reservation,
 }
 
-impl AsRef<[u8]> for RetainedArg {
+impl AsRef<[u8]> for ChargedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -259,6 +259,11 @@ impl Reservation {
         self.budget.charge(bytes, growth);
         self.bytes = bytes;
         Ok(())
+    }
+
+    /// Returns the same bytes, which hold the reservation until their last reference is dropped.
+    pub(super) fn attach_to(self, bytes: Bytes) -> Bytes {
+        Bytes::from_owner(ChargedBytes { bytes, _memory: self })
     }
 }
 

@@ -192,7 +192,7 @@ fn settings(server: &Server, database: usize) -> Vec<(&'static str, String)> {
     let script_timeout = server.scripts.limits(is_atomic(server, server.database(database))).timeout;
     let mut settings = vec![
         ("appendonly", "yes".to_owned()),
-        ("databases", server.settings.databases.len().to_string()),
+        ("databases", server.databases.all().len().to_string()),
         ("maxclients", limits::REDIS_CONNECTIONS_MAX.to_string()),
         ("maxmemory", memory_limit.unwrap_or(0).to_string()),
         ("maxmemory-policy", server.local.view().catalog().quota(server.database(database)).eviction.to_string()),

@@ -47,6 +47,8 @@ const COMMANDS_PER_TURN: usize = 1024;
 /// Once this many bytes of replies are unsent, an unauthenticated client's commands are paused until the client reads
 /// the replies.
 const UNAUTHENTICATED_OUTPUT_MAX: usize = 1024;
+/// The length from which a pipeline of ordered writes is reported as slow.
+const SLOW_PIPELINE_MIN: usize = 32;
 /// The time for which the server keeps reading and discarding input after it has shut down its side of the connection.
 const LINGER: Duration = Duration::from_secs(2);
 
@@ -120,6 +122,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
         output: Output::default(),
         waiting: None,
         pipeline_len: 0,
+        has_reported_pipeline: false,
         latest_scan: None,
         blocking: Weak::new(),
         is_wait_abandoned: false,
@@ -128,7 +131,12 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
         is_muted: false,
     };
 
-    connection.session.server.local.wait_until_current().await;
+    let server = &connection.session.server;
+    server.local.wait_until_current().await;
+    if timeout(server.settings.timeout, server.databases.wait_until_known()).await.is_err() {
+        connection
+            .close_with(CommandError::prefixed("LOADING", "the store is empty, and the node awaits the other members"));
+    }
     // A release during that wait does not count, because the client has had no chance to ask for the master.
     connection.session.access.take_release();
     let result = connection.run().await;
@@ -161,6 +169,7 @@ struct Connection<S> {
     waiting: Option<NextCommand>,
     /// The number of commands received since the connection was last idle.
     pipeline_len: usize,
+    has_reported_pipeline: bool,
     /// The running timeout and its deadline.
     timer: Option<(Timeout, Instant)>,
     /// The sequence number of the latest command that lists or counts the keys of a database.
@@ -336,7 +345,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// Returns the reason why a command cannot start yet.
     fn obstacle(&mut self, NextCommand { command, args, claim, .. }: &NextCommand) -> Option<Stall> {
-        if !self.window.is_empty() && (!self.session.budget.fits(claim.bytes) || self.window.conflicts_with(claim)) {
+        if !self.window.is_empty() && !self.session.budget.fits(claim.bytes) {
+            return Some(Stall::Busy);
+        }
+        if self.window.conflicts_with(claim) {
+            self.report_if_slow_pipeline(claim);
             return Some(Stall::Busy);
         }
         // An `EVALSHA` must not overtake the `EVAL` that loads its script.
@@ -346,6 +359,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
         (command.has(Flag::Subscribes) && !pubsub::prepare_subscription(&mut self.session))
             .then_some(Stall::AwaitingForwarding)
+    }
+
+    /// Tells the operator, once per connection, that a long pipeline waits only because of the default order.
+    fn report_if_slow_pipeline(&mut self, claim: &Claim) {
+        if self.session.server.settings.pipelines.is_none()
+            && self.pipeline_len >= SLOW_PIPELINE_MIN
+            && !self.has_reported_pipeline
+            && self.window.would_admit_concurrently(claim)
+        {
+            self.has_reported_pipeline = true;
+            self.session.report_limitation(limitation::PIPELINE_SUBJECT, limitation::PIPELINE_ORDER);
+        }
     }
 
     /// Moves published messages from the subscriber's mailbox to the output, until the output reaches `output_max`
@@ -754,9 +779,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 _ => false,
             };
         }
-        // A killed client must not take the end of its wait for a timeout.
+        // A connection that closes ends the wait, and the client must not take that for a timeout.
         if is_blocking && matches!(completed.reply, Reply::Null | Reply::NullArray) {
-            self.is_muted |= self.session.access.client.signal.is_killed();
+            self.is_muted |= self.session.closing || self.session.access.client.signal.is_killed();
         }
         self.write(&completed);
         self.session.budget.remove(completed.bytes);
@@ -862,7 +887,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 "Redis connections buffer more than {limit} bytes of commands and replies in total, or more than the \
                  node's memory limit allows"
             );
-            self.close_with(CommandError::err(message));
+            self.close_with(CommandError::prefixed("OOM", message));
         }
     }
 }

@@ -7,16 +7,16 @@ use dynamomini_commands::args::Args;
 use dynamomini_commands::command::{Command, Flag, Handler, Run, SessionCommand};
 use dynamomini_commands::remedy::MAKE_ATOMIC;
 use dynamomini_commands::reply::{CommandError, CommandResult};
-use dynamomini_commands::update::{KeyState, ParsePut, Put, Write};
+use dynamomini_commands::update::{KeyState, ParsePut, Put};
 use dynamomini_commands::{executor, table, unsupported};
 use futures_util::future::BoxFuture;
 
-use crate::handlers::{keys, pops, rename, sort, strings};
-use crate::scope::{CommandScope, KeyPart, KeyWrite};
+use crate::handlers::{keys, pops, rename, sort, store, strings};
+use crate::scope::{CommandScope, KeyPart};
 use crate::server::Server;
 use crate::session::ClientSession;
 use crate::state::ConnectionState;
-use crate::{atomic_request, cluster, config, eval, info, pubsub, sentinel, session};
+use crate::{atomic_request, cluster, config, eval, handlers, info, pubsub, sentinel, session};
 
 /// The memory up to which a payload is decoded on a network thread.
 const DECODED_INLINE_MAX: usize = 2 * 1024 * 1024;
@@ -27,6 +27,9 @@ pub(super) type Started = BoxFuture<'static, CommandResult>;
 /// Starts a command whose number of arguments has been checked. Commands that need the connection's session cannot run
 /// here; the caller must handle them.
 pub(super) fn run(command: &'static Command, scope: CommandScope, args: Args) -> Started {
+    if let Err(error) = handlers::check_split(&scope, command, &args) {
+        return Box::pin(async { Err(error) });
+    }
     if let Some(handler) = command.handler {
         return function_of(handler)(scope, args);
     }
@@ -50,15 +53,7 @@ pub(super) fn run(command: &'static Command, scope: CommandScope, args: Args) ->
             if let Some(key) = command.only_key(&args) {
                 return scope.update(key, &args).await;
             }
-            let sources = read_sources(&scope, command, &args).await?;
-            scope.budget.check_memory_limit(command.result_memory(&sources))?;
-            let (write, reply) = executor::combine_sources(command, &args, sources)?;
-            let key = command.keys_of(&args).next().ok_or(CommandError::SYNTAX)?;
-            match write {
-                Write::Replace(value, expiry) => scope.set(key, value, expiry).await?,
-                _ => scope.write_all(vec![KeyWrite { key: key.clone(), value: None }]).await?,
-            }
-            Ok(reply)
+            store::store(scope, command, &args).await
         }),
         Run::Put(parse) => Box::pin(async move { put(&scope, parse, &args).await }),
         Run::Update(parse) => Box::pin(async move {

@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use dynamomini_commands::abbreviation::OmittedScripts;
 use dynamomini_commands::args::{Args, is};
 use dynamomini_commands::envelope::{Caller, ChannelRule, CommandOutput, ScriptedReply, ScriptedTransaction};
 use dynamomini_commands::lua::Abort;
@@ -213,7 +214,10 @@ async fn submit(
 ) -> Result<Option<ScriptedReply>, CommandError> {
     let commands = commands.iter().map(|args| args.iter().cloned().map(Blob).collect()).collect();
     let transaction = ScriptedTransaction { key: key.cloned().map(Blob), channels: channel_rules(scope)?, commands };
-    let encode = |caller| envelope::encode_scripted(caller, &transaction);
+    let omitted = OmittedScripts::of(&transaction.commands, &*scope.server.scripts);
+    let mut memory = scope.budget.reservation();
+    memory.set(omitted.included_bytes)?;
+    let encode = |caller| Ok(envelope::encode_scripted(caller, &transaction, &omitted));
 
     let encoded = match key {
         Some(key) => scope.execute(key, watch, encode).await?,

@@ -12,11 +12,11 @@ use dynamomini_commands::reply::{CommandError, CommandResult, Reply};
 use dynamomini_node::KeyCount;
 use tokio::time::Instant;
 
-use crate::limits;
 use crate::scope::CommandScope;
 use crate::server::Server;
 use crate::session::{ClientSession, REDIS_VERSION};
 use crate::topology::{Mode, SLOTS};
+use crate::{atomic_request, limits};
 
 /// The time for which `INFO` waits to learn whether a database is being restored.
 const RESTORE_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -49,6 +49,16 @@ const SECTIONS: [Section; 9] = [
 ];
 
 pub(super) async fn info(scope: CommandScope, args: Args) -> CommandResult {
+    // Libraries such as ioredis end their handshake with `INFO`, and then reset their count of failed reconnections. If
+    // it succeeded during an outage, they would never give up, and would send their old commands when the outage ends.
+    let namespace = scope.server.database(scope.state.database);
+    if scope.server.settings.disconnects_in_outage
+        && atomic_request::is_atomic(&scope.server, namespace)
+        && scope.server.local.lacks_quorum(namespace)
+    {
+        return Err(CommandError::unavailable(format!("most owners of namespace {namespace} are unreachable")));
+    }
+
     let mut sections = Vec::new();
     for (name, fields) in SECTIONS {
         if is_requested(name, &args[1..]) {
@@ -198,7 +208,7 @@ fn cluster(server: &Server) -> Fields {
 /// Lists the databases that have keys. In cluster mode, each node reports a share of the keys in proportion to its hash
 /// slots, so that tools get the total by adding up the numbers of all nodes.
 async fn keyspace(server: &Server) -> Fields {
-    let databases = &server.settings.databases;
+    let databases = server.databases.all();
     let counts = server.measurements.key_counts(&server.local, databases, &server.env).await;
     let slots = server.scanned_slots().await.unwrap_or(0..SLOTS);
     // Each bound is rounded separately, so that the shares of all nodes add up to the total.

@@ -58,7 +58,9 @@ mod users;
 mod window;
 
 pub use listener::{RedisError, RespListener, StreamListener};
+pub use order::PipelineOrder;
 pub use script_state::{ScriptSettings, register_interpreter};
 pub use server::{Settings, TransactionMode};
+pub use subscriptions::GapPolicy;
 pub use topology::Mode;
 pub use users::{Users, UsersError};

@@ -18,6 +18,13 @@ pub(super) const KEYSPACE_EVENTS: &str = concat!(
 pub(super) const CLUSTER_DETECTED: &str = "set redis.mode = \"standalone\", because this library otherwise rejects \
      commands on several keys and other databases; if the application is written for Redis Cluster, set redis.mode = \
      \"cluster\" instead, in which SCAN and KEYS cover only one node's share of the keys, for every client";
+pub(super) const PIPELINE_SUBJECT: &str = "a long pipeline whose writes ran one at a time";
+pub(super) const PIPELINE_ORDER: &str = atomic_remedy!(
+    "set redis.pipelines = \"concurrent\" if writes to different keys may overtake each other (\"ordered-writes\" keeps \
+     the order, and ends this report)"
+);
+pub(super) const SPLIT_COMMAND: &str =
+    atomic_remedy!("set redis.multi_key = \"per-key\" if the command need not be atomic");
 pub(super) const SENTINEL_DISABLED: &str = "set redis.sentinel_name to the master name that the application uses";
 pub(super) const TRANSACTION_KEYS: &str = atomic_remedy!("use a pipeline without MULTI");
 pub(super) const TRANSACTION_COMMAND: &str = atomic_remedy!("send the command outside MULTI");

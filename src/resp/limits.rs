@@ -51,8 +51,8 @@ pub const REDIS_SLOWLOG_MAX: usize = 1024;
 pub const CLIENT_LIST_IDS_MAX: usize = REDIS_CONNECTIONS_MAX;
 /// Number of bytes that `CLIENT LIST` shows of a client's name, and of its library's name and version.
 pub const CLIENT_LIST_NAME_MAX: usize = 512;
-/// Maximum number of times that `RENAME` starts over because one of its keys has changed.
-pub const REDIS_RENAME_ATTEMPTS_MAX: usize = 16;
+/// Maximum number of times that `RENAME`, or a command that stores onto its source, starts over because a key has changed.
+pub const REDIS_CONDITIONAL_ATTEMPTS_MAX: usize = 16;
 /// Maximum number of bytes that are kept of the name of such a command or client.
 pub const REDIS_LIMITATION_NAME_MAX: usize = 64;
 

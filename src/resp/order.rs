@@ -1,7 +1,7 @@
 //! Decides which commands of one connection may run concurrently.
 //!
 //! A command waits if it uses a key that an earlier command writes, or writes a key that an earlier command reads. A
-//! client therefore always sees its own writes. Some commands, such as `WAIT`, are barriers: a barrier waits for all
+//! client therefore always sees its own writes. The [`PipelineOrder`] decides about commands on different keys. Some commands, such as `WAIT`, are barriers: a barrier waits for all
 //! earlier commands, and all later commands wait for the barrier.
 //!
 //! A command on one key waits for other commands on one key inside the connection's window, where it
@@ -11,6 +11,17 @@ use bytes::Bytes;
 use dynamomini_commands::args::Args;
 use dynamomini_commands::command::{Command, Flag, KeyAccess, Run};
 use dynamomini_model::types::Namespace;
+
+/// The order in which the commands of a connection take effect on different keys of an ordinary namespace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PipelineOrder {
+    /// Commands run concurrently.
+    Concurrent,
+    /// Only reads overlap.
+    Writes,
+    /// Commands run one at a time.
+    All,
+}
 
 /// The keys or other shared state that a command uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,17 +83,16 @@ impl Claim {
         if let Footprint::Key(key) = &self.footprint { Some(key) } else { None }
     }
 
-    /// Returns whether `later` must wait outside the window for this claim. In an `ordered` pipeline, all commands on
-    /// keys conflict.
-    pub(super) fn conflicts_with(&self, later: &Self, ordered: bool) -> bool {
+    /// Returns whether `later` must wait outside the window for this claim.
+    pub(super) fn conflicts_with(&self, later: &Self, order: PipelineOrder) -> bool {
         use Footprint::{Barrier, Key, Nothing, Publish, Queued};
         match (&self.footprint, &later.footprint) {
             (Publish, Publish) | (Nothing, Publish) => false,
             (Barrier | Publish, _) | (_, Barrier | Publish) => true,
             (Nothing, _) | (_, Nothing) => false,
             (Queued(one), Queued(other)) => one != other,
-            _ if ordered => true,
-            (Key(_), Key(_)) => false,
+            _ if order == PipelineOrder::All => true,
+            (Key(one), Key(other)) if order == PipelineOrder::Concurrent || one == other => false,
             _ => self.writes || later.writes,
         }
     }
@@ -101,24 +111,28 @@ mod tests {
 
     #[test]
     fn conflicts_depend_on_keys_and_barriers() {
-        // Each row has two commands, and whether they conflict in a concurrent and in an ordered pipeline.
+        // Each row has two commands, and whether they conflict under each order, from the weakest to the strictest.
         for (earlier, later, expected) in [
-            ("get a", "get a", [false, true]),
-            ("set a 1", "get b", [false, true]),
-            ("set a 1", "get a", [false, true]),
-            ("set a 1", "mget a b", [true, true]),
-            ("mget a b", "incr c", [true, true]),
-            ("set a 1", "ping", [false, false]),
-            ("get a", "wait 1 0", [true, true]),
-            ("wait 1 0", "get a", [true, true]),
-            ("set a 1", "publish c m", [true, true]),
-            ("publish c m", "set a 1", [true, true]),
-            ("publish c m", "spublish d m", [false, false]),
-            ("get a", "subscribe c", [true, true]),
-            ("watch a", "get a", [true, true]),
-            ("exec", "ping", [true, true]),
+            ("get a", "get a", [false, false, true]),
+            ("get a", "get b", [false, false, true]),
+            ("get a", "set b 1", [false, true, true]),
+            ("set a 1", "set b 1", [false, true, true]),
+            ("set a 1", "get b", [false, true, true]),
+            ("set a 1", "get a", [false, false, true]),
+            ("set a 1", "mget a b", [true; 3]),
+            ("mget a b", "incr c", [true; 3]),
+            ("set a 1", "ping", [false; 3]),
+            ("get a", "wait 1 0", [true; 3]),
+            ("wait 1 0", "get a", [true; 3]),
+            ("set a 1", "publish c m", [true; 3]),
+            ("publish c m", "set a 1", [true; 3]),
+            ("publish c m", "spublish d m", [false; 3]),
+            ("get a", "subscribe c", [true; 3]),
+            ("watch a", "get a", [true; 3]),
+            ("exec", "ping", [true; 3]),
         ] {
-            let conflicts = [false, true].map(|ordered| claim(earlier).conflicts_with(&claim(later), ordered));
+            let conflicts = [PipelineOrder::Concurrent, PipelineOrder::Writes, PipelineOrder::All]
+                .map(|order| claim(earlier).conflicts_with(&claim(later), order));
             assert_eq!(conflicts, expected, "{earlier}, then {later}");
         }
     }

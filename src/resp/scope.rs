@@ -17,7 +17,7 @@ use dynamomini_commands::envelope::{Caller, CommandOutput, TransactionReply};
 use dynamomini_commands::reply::{CommandError, CommandResult, ErrorKind, Reply};
 use dynamomini_commands::update::{KeyState, UpdateContext};
 use dynamomini_common::env::Backoff;
-use dynamomini_common::env::TimeBounds;
+use dynamomini_common::time_bounds::TimeBounds;
 use dynamomini_model::collection;
 use dynamomini_model::collection::Value;
 use dynamomini_model::types::{Condition, Consistency, Namespace};
@@ -251,7 +251,7 @@ impl CommandScope {
 
     /// Reads a part of a key, without regard to the memory budget. The caller must not keep the value.
     pub(super) async fn read_part(&self, key: &Bytes, part: KeyPart) -> Result<KeyState, CommandError> {
-        key_state(self.get_one(key, part).await?, part)
+        key_state(&self.server, self.get_one(key, part).await?, part)
     }
 
     /// Like [`Self::read_part`], for several keys, in as many steps as their number and size need. Unless the values are
@@ -262,7 +262,8 @@ impl CommandScope {
         while states.len() < keys.len() {
             let scope = if states.is_empty() { Cow::Borrowed(self) } else { Cow::Owned(self.with_new_deadline()) };
             for outcome in scope.get_some(&keys[states.len()..], part).await? {
-                let mut state = key_state(outcome.map_err(|error| CommandError::from_read(&error))?, part)?;
+                let mut state =
+                    key_state(&self.server, outcome.map_err(|error| CommandError::from_read(&error))?, part)?;
                 if part != KeyPart::Value {
                     state = state.into_header();
                 }
@@ -383,7 +384,7 @@ impl CommandScope {
         debug_assert!(self.state.is_watching, "the read must be linearizable");
         let found = self.get_one(key, KeyPart::Value).await?;
         let watch = watch_of(&found);
-        let state = key_state(found, KeyPart::Value)?;
+        let state = key_state(&self.server, found, KeyPart::Value)?;
         self.budget.check_server_limit(state.size())?;
         Ok((state, watch))
     }
@@ -628,8 +629,13 @@ impl CommandScope {
     }
 }
 
-/// Converts the result of a read. If the key has siblings, Redis clients see the one with the latest timestamp.
-fn key_state(found: KeyRead, part: KeyPart) -> Result<KeyState, CommandError> {
+/// Converts the result of a read. If the key has siblings, its header is that of the newest one, and it has no value that
+/// could be returned without hiding the others.
+fn key_state(server: &Server, found: KeyRead, part: KeyPart) -> Result<KeyState, CommandError> {
+    if part == KeyPart::Value && found.siblings.len() > 1 {
+        server.local.count_siblings_found();
+        return Err(CommandError::SIBLINGS);
+    }
     let newest = found.siblings.into_iter().max_by_key(|sibling| (sibling.stamp, sibling.dot));
     let Some(SiblingInfo { value, expires_at, omitted_bytes, .. }) = newest else { return Ok(KeyState::default()) };
     debug_assert!(part != KeyPart::Value || omitted_bytes == 0, "only a read of headers cuts values short");

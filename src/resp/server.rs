@@ -7,11 +7,12 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use dynamomini_commands::reply::CommandError;
-use dynamomini_common::env::{Env, IoPool};
+use dynamomini_common::env::{Backoff, Env, IoPool, pause, track};
 use dynamomini_common::log_limiter::LogLimiter;
 use dynamomini_common::meter::Gauge;
 use dynamomini_model::types::Namespace;
 use dynamomini_node::{DisconnectReason, LocalClient};
+use dynamomini_placement::redis_databases;
 use dynamomini_wire::error::ServeError;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -19,21 +20,26 @@ use tokio::time::{Instant, timeout_at};
 use crate::access::AccessControl;
 use crate::client_list::Directory;
 use crate::clients::ClientTable;
+use crate::databases::Databases;
 use crate::failover::Failover;
 use crate::measurements::Measurements;
+use crate::order::PipelineOrder;
 use crate::script_state::{ScriptSettings, ScriptState};
 use crate::slowlog::Slowlog;
 use crate::state::ConnectionState;
 use crate::stats::Stats;
-use crate::subscriptions::{EventChannels, Registry};
+use crate::subscriptions::{EventChannels, GapPolicy, Registry};
 use crate::topology::{Mode, Topology};
 use crate::users::Users;
-use crate::{databases, limitation, limits};
+use crate::{limitation, limits};
 
 /// Minimum interval between two warnings about HTTP requests.
 const HTTP_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Minimum interval between two warnings of one kind about failed handshakes, failed logins or closed connections.
 const CLIENT_WARNING_INTERVAL: Duration = Duration::from_secs(1);
+/// The bounds of the delay before an attempt to create the namespace of database 0.
+const CREATION_BACKOFF_MIN: Duration = Duration::from_millis(50);
+const CREATION_BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// The handling of a transaction that uses several keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,8 +59,8 @@ pub struct Settings {
     pub mode: Mode,
     /// The minimum duration of a command that is recorded in the `SLOWLOG`. `None` disables the log.
     pub slowlog_threshold: Option<Duration>,
-    /// The namespace of each Redis database, indexed by the number that `SELECT` takes. If fewer than 16 are listed,
-    /// the listener adds namespaces for the remaining database numbers.
+    /// The namespaces of the first databases, indexed by the number that `SELECT` takes. If none is listed, the cluster's
+    /// mapping determines database 0.
     pub databases: Vec<Namespace>,
     /// Key prefixes that route to a fixed namespace, regardless of the selected database. The first match wins.
     pub prefixes: Vec<(String, Namespace)>,
@@ -66,10 +72,13 @@ pub struct Settings {
     pub timeout: Duration,
     /// The limits of the scripts that run on this node.
     pub scripts: ScriptSettings,
-    /// Whether the commands of a connection run one at a time, even if they use different keys.
-    pub ordered_pipelines: bool,
-    /// Whether subscribers are disconnected when they may have missed a message.
-    pub disconnects_at_gap: bool,
+    /// The order of a connection's commands on different keys of an ordinary namespace. `None` selects
+    /// [`PipelineOrder::Writes`], and reports the clients that it slows down.
+    pub pipelines: Option<PipelineOrder>,
+    /// Whether a command on several keys of an ordinary namespace runs key by key, instead of being rejected.
+    pub splits_commands: bool,
+    /// The gaps in the published messages at which subscribers are disconnected.
+    pub disconnects_at: GapPolicy,
     /// Whether a client is disconnected instead of getting an error while an atomic namespace is unavailable.
     pub disconnects_in_outage: bool,
     /// The master name for Sentinel clients. `None` disables the `SENTINEL` command.
@@ -82,15 +91,16 @@ impl Default for Settings {
             address: None,
             mode: Mode::Mixed,
             slowlog_threshold: None,
-            databases: vec![Namespace::default()],
+            databases: Vec::new(),
             prefixes: Vec::new(),
             users: None,
             transactions: TransactionMode::SingleKey,
             timeout: Duration::from_secs(5),
             scripts: ScriptSettings::default(),
-            ordered_pipelines: false,
-            disconnects_at_gap: false,
-            disconnects_in_outage: false,
+            pipelines: None,
+            splits_commands: false,
+            disconnects_at: GapPolicy::KnownLoss,
+            disconnects_in_outage: true,
             sentinel_name: None,
         }
     }
@@ -105,6 +115,7 @@ pub(super) struct Server {
     /// The threads that decode large payloads.
     pub(super) decoders: IoPool,
     pub(super) settings: Settings,
+    pub(super) databases: Arc<Databases>,
     pub(super) scripts: Arc<ScriptState>,
     pub(super) access: Arc<AccessControl>,
     pub(super) directory: Arc<Directory>,
@@ -149,14 +160,10 @@ impl Server {
         port: u16,
         env: &Env,
     ) -> Arc<Self> {
-        let settings = Settings { databases: databases::complete(settings.databases), ..settings };
-        let channels = EventChannels { databases: settings.databases.clone(), prefixes: settings.prefixes.clone() };
-        let subscriptions = Registry::new(
-            local.redis_meters().clone(),
-            local.headroom().clone(),
-            settings.disconnects_at_gap,
-            channels,
-        );
+        let databases = Arc::new(Databases::new(&settings.databases, Some(local.redis_mapping().clone())));
+        let channels = EventChannels { databases: databases.clone(), prefixes: settings.prefixes.clone() };
+        let subscriptions =
+            Registry::new(local.redis_meters().clone(), local.headroom().clone(), settings.disconnects_at, channels);
         local.pubsub().set_subscribers(subscriptions.clone());
         let topology = Topology::new(&local, settings.address.as_deref(), port);
         let clients = Arc::new(ClientTable::default());
@@ -182,6 +189,7 @@ impl Server {
             env: env.clone(),
             decoders: IoPool::new(env, limits::REDIS_DECODER_THREADS),
             settings,
+            databases,
             scripts,
             port,
             started: Instant::now(),
@@ -198,6 +206,7 @@ impl Server {
             disconnect_warnings: LogLimiter::new(1, CLIENT_WARNING_INTERVAL),
         });
 
+        env.job("redis_database", server.clone().create_first_database());
         if server.settings.mode == Mode::Cluster {
             let server = server.clone();
             env.job("redis_slots", async move { server.topology.track_changes(&server.local).await });
@@ -276,10 +285,24 @@ impl Server {
 
     /// Checks whether a namespace belongs to a database that has never been used, and therefore does not exist yet.
     pub(super) fn is_unused(&self, namespace: &Namespace) -> bool {
-        databases::is_created_on_demand(namespace) && self.local.view().policy(namespace).is_none()
+        redis_databases::is_created_on_demand(namespace) && redis_databases::is_unused(&self.local.view(), namespace)
     }
 
-    /// Creates the namespace of a database with the policy of database 0. Concurrent commands share one attempt.
+    /// Creates the namespace of database 0 if it does not exist, and retries until that succeeds.
+    async fn create_first_database(self: Arc<Self>) {
+        self.databases.wait_until_known().await;
+        self.local.wait_until_current().await;
+        let mut backoff = Backoff::new(CREATION_BACKOFF_MIN, CREATION_BACKOFF_MAX);
+        while self.is_unused(self.database(0)) {
+            // All founding members get here at the same time, and the delay lets one of them propose first.
+            let delay = backoff.next(&mut self.env.rng("redis"));
+            pause(delay).await;
+            let created = self.create_database(self.database(0), Instant::now() + self.settings.timeout).await;
+            track("create the namespace of Redis database 0", "", &created);
+        }
+    }
+
+    /// Creates the namespace of a database. Concurrent commands share one attempt.
     pub(super) async fn create_database(&self, namespace: &Namespace, deadline: Instant) -> Result<(), ServeError> {
         // Use only half of the remaining time. Creating a namespace waits for every node that seems to be up, and the
         // client's command still has to run afterwards.
@@ -290,7 +313,7 @@ impl Server {
             if !self.is_unused(namespace) {
                 return Ok(());
             }
-            self.local.create_namespace_like(namespace, self.database(0), deadline).await
+            self.local.create_redis_database(namespace, self.database(0), deadline).await
         };
         let outcome = timeout_at(deadline, create).await;
 
@@ -320,6 +343,7 @@ impl Server {
     /// Returns the namespace of a database.
     pub(super) fn database(&self, number: usize) -> &Namespace {
         // `SELECT` validates the index, and the list is never empty.
-        self.settings.databases.get(number).unwrap_or(&self.settings.databases[0])
+        let databases = self.databases.all();
+        databases.get(number).unwrap_or(&databases[0])
     }
 }

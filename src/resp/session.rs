@@ -16,7 +16,7 @@ use crate::server::Server;
 use crate::state::{ConnectionState, ReplyMode};
 use crate::subscriptions::Subscriber;
 use crate::topology::Mode;
-use crate::{client_list, databases, limitation, users};
+use crate::{client_list, limitation, users};
 
 /// The Redis version that is emulated and reported to clients.
 pub(super) const REDIS_VERSION: &str = "7.0.15";
@@ -161,7 +161,7 @@ pub(super) fn hello(session: &mut ClientSession, args: &Args) -> CommandResult {
 }
 
 pub(super) fn select(session: &mut ClientSession, args: &Args) -> CommandResult {
-    session.state_mut().database = databases::parse_number(&args[1], &session.server.settings.databases)?;
+    session.state_mut().database = session.server.databases.parse_number(&args[1])?;
     Ok(Reply::OK)
 }
 

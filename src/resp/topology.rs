@@ -1,4 +1,4 @@
-//! The slot map that Redis Cluster clients see: the slots are divided evenly among the site's listeners that are up.
+//! The listeners that Redis clients can use. In cluster mode, the slots are divided evenly among those that are up.
 //!
 //! Slots serve only to spread the load and to divide the work of a scan. Every node serves every key, so a client with
 //! an outdated map never gets an error that would make it refresh the map. A node that has come back up may be missing
@@ -32,7 +32,7 @@ const TRACK_INTERVAL: Duration = Duration::from_secs(1);
 /// The kind of Redis server that a listener presents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// The listener announces slots, but scans all keys. Both standalone clients and cluster clients can connect.
+    /// The listener announces one master for all slots, and scans all keys. Standalone and cluster clients can connect.
     Mixed,
     /// The listener has no cluster support.
     Standalone,

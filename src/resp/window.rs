@@ -27,7 +27,7 @@ use crate::budget::MemoryBudget;
 use crate::call::Call;
 use crate::dispatch::Started;
 use crate::late::Arrival;
-use crate::order::Claim;
+use crate::order::{Claim, PipelineOrder};
 use crate::running::RunningSet;
 use crate::scope::{CommandScope, GRANTS_CHANGED};
 use crate::series::Eligibility;
@@ -189,8 +189,13 @@ impl Window {
 
     /// Checks whether a command must stay outside the window until some command has left it.
     pub(super) fn conflicts_with(&self, claim: &Claim) -> bool {
-        let ordered = self.server.settings.ordered_pipelines;
-        self.slots.iter().any(|earlier| earlier.claim.conflicts_with(claim, ordered))
+        let order = self.server.settings.pipelines.unwrap_or(PipelineOrder::Writes);
+        self.slots.iter().any(|earlier| earlier.claim.conflicts_with(claim, order))
+    }
+
+    /// Checks whether a command could enter the window if pipelines were concurrent.
+    pub(super) fn would_admit_concurrently(&self, claim: &Claim) -> bool {
+        !self.slots.iter().any(|earlier| earlier.claim.conflicts_with(claim, PipelineOrder::Concurrent))
     }
 
     /// Checks whether a queued command is going to add a script to the cache.

@@ -8,6 +8,7 @@ use dynamomini_common::escape::escape;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::{Copies, Namespace, NamespacePolicy, NamespaceUsage, NodeName, Quota, RateLimit, Site};
 use dynamomini_placement::catalog::{Catalog, CatalogChange, CatalogError};
+use dynamomini_placement::redis_databases::RedisDatabases;
 use dynamomini_placement::view::ClusterView;
 use serde::{Deserialize, Serialize};
 
@@ -71,6 +72,14 @@ pub struct NamespacesReport {
     pub namespaces: Vec<NamespaceInfo>,
     /// The names of the dropped namespaces whose data the node has not finished deleting.
     pub deleting: Vec<String>,
+    /// The namespaces of the Redis databases on this node.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub redis_databases: RedisDatabases,
+    /// Whether the node has an empty store, and has yet to learn the mapping in `redis_databases`.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub lacks_redis_mapping: bool,
 }
 
 impl NamespacesReport {
@@ -100,6 +109,8 @@ impl NamespacesReport {
             version: catalog.version,
             namespaces: view.info().namespaces.iter().map(describe).collect(),
             deleting,
+            redis_databases: RedisDatabases::default(),
+            lacks_redis_mapping: false,
         }
     }
 }

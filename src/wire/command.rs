@@ -91,6 +91,8 @@ pub struct Inputs<'a> {
     pub command: &'a Bytes,
     /// The value of the key, or `None` if the key is absent or has expired.
     pub current: Option<&'a LiveValue>,
+    /// Whether the key has further live values, which a change would discard. `current` is then the newest one.
+    pub has_siblings: bool,
     /// The current time in milliseconds since the Unix epoch.
     pub now_ms: u64,
     /// The time from which a new TTL counts. It is later than `now_ms` while the clocks leave the time in doubt.
@@ -242,21 +244,15 @@ pub trait Interpreter: Send + Sync {
     /// returns its source code.
     fn serve_script(&self, request: ScriptRequest) -> Option<Bytes>;
 
-    /// Returns a form of a command in which IDs replace its large, cached scripts, or `None` if it has no such scripts.
-    /// The receiver must [expand](Self::expand) that form before it uses the command.
-    fn abbreviate(&self, _command: &Bytes) -> Option<Bytes> {
-        None
-    }
-
-    /// Returns the IDs of the scripts that [`Self::abbreviate`] has replaced in a command.
+    /// Returns the distinct IDs that a command has in place of its large scripts.
     fn omitted_scripts(&self, _command: &Bytes) -> Vec<ScriptId> {
         Vec::new()
     }
 
-    /// Restores a command, given the source of each of its [omitted scripts](Self::omitted_scripts). Returns `None` if
-    /// the command is not abbreviated.
-    fn expand(&self, _command: &Bytes, _sources: &[Bytes]) -> Option<Bytes> {
-        None
+    /// Returns a copy of a command that keeps its [omitted scripts](Self::omitted_scripts) available on this node for as
+    /// long as it exists.
+    fn pin_scripts(&self, command: &Bytes, _sources: &[(ScriptId, Bytes)]) -> Bytes {
+        command.clone()
     }
 }
 

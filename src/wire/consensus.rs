@@ -253,7 +253,7 @@ pub struct Write {
     pub condition: Option<Condition>,
     /// The causal context from the writer's earlier read.
     pub context: KeyContext,
-    /// Whether the writer is a client that is shown only the newest sibling of a key, such as a Redis client.
+    /// Ignored. Release 0.5.0 sets this for Redis clients, and postcard needs the field in its position.
     pub sees_newest_only: bool,
 }
 

@@ -127,6 +127,12 @@ impl ServeError {
         Self::coded(ErrorCode::TransactionTooLarge, format!("{TRANSACTION_LIMIT} {excess}"))
     }
 
+    /// Creates the error for a transaction that needs more memory than its sequencer has free.
+    pub fn transaction_out_of_memory() -> Self {
+        let excess = "need more memory than the node can spare; split it, or raise the memory limit";
+        Self::coded(ErrorCode::TransactionOutOfMemory, format!("{TRANSACTION_LIMIT} {excess}"))
+    }
+
     /// Creates the error for a rate-limited request. `limit` describes the limit that was exceeded.
     pub fn rate_limited(limit: &str, retry_after: Duration) -> Self {
         let delay_ms = u32::try_from(retry_after.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX);
@@ -241,7 +247,10 @@ impl ServeError {
     /// Checks whether the same request may succeed later or on another node.
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Coded(coded) => !matches!(coded.code, ErrorCode::OverQuota | ErrorCode::TransactionTooLarge),
+            Self::Coded(coded) => !matches!(
+                coded.code,
+                ErrorCode::OverQuota | ErrorCode::TransactionTooLarge | ErrorCode::TransactionOutOfMemory
+            ),
             Self::Quorum(_)
             | Self::Unavailable(_)
             | Self::Deadline(_)
@@ -273,7 +282,10 @@ impl ServeError {
                 Self::Unavailable(message),
                 ErrorCode::StoreFull | ErrorCode::RecoveryDelayed | ErrorCode::Loading | ErrorCode::OldLayout,
             )
-            | (Self::Limit(message), ErrorCode::OverQuota | ErrorCode::TransactionTooLarge)
+            | (
+                Self::Limit(message),
+                ErrorCode::OverQuota | ErrorCode::TransactionTooLarge | ErrorCode::TransactionOutOfMemory,
+            )
             | (Self::Overloaded(message), ErrorCode::RateLimited { .. }) => Self::coded(code, message),
             (error, _) => error,
         }
@@ -289,7 +301,9 @@ impl ServeError {
             | ErrorCode::Loading
             | ErrorCode::OldLayout
             | ErrorCode::OwnerDown => Self::Unavailable(coded.message),
-            ErrorCode::OverQuota | ErrorCode::TransactionTooLarge => Self::Limit(coded.message),
+            ErrorCode::OverQuota | ErrorCode::TransactionTooLarge | ErrorCode::TransactionOutOfMemory => {
+                Self::Limit(coded.message)
+            }
             ErrorCode::RateLimited { .. } => Self::Overloaded(coded.message),
         }
     }

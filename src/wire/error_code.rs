@@ -31,6 +31,8 @@ pub enum ErrorCode {
     /// Gossip reports so many owners as down that the request was not attempted. Only the nodes in a quorum failure have
     /// this code.
     OwnerDown,
+    /// A transaction needs more memory than its sequencer has free.
+    TransactionOutOfMemory,
 }
 
 impl ErrorCode {

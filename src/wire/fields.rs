@@ -67,6 +67,9 @@ const GET_SLOPPY: u16 = 70;
 const CATALOG_CHOICES: u16 = 71;
 const SETTINGS_DISCARD_SIBLINGS: u16 = 72;
 const DETAILS_UNCHOSEN_COPIES: u16 = 73;
+const REDIS_MAPPING: u16 = 74;
+const LACKS_REDIS_MAPPING: u16 = 75;
+const REDIS_DATABASES: u16 = 76;
 
 /// An optional field with a value other than its default.
 #[derive(Debug, Serialize, Deserialize)]
@@ -215,7 +218,13 @@ impl Message for Reply {
             | Self::Catalog(CatalogReply::Show(catalog) | CatalogReply::Changed(CatalogOutcome { catalog, .. })) => {
                 fields.catalog(catalog)
             }
+            Self::Checkpoint(seen) => {
+                fields.field(REDIS_MAPPING, 0, &mut seen.redis_mapping)?;
+                fields.field(LACKS_REDIS_MAPPING, 0, &mut seen.lacks_redis_mapping)
+            }
             Self::Catalog(CatalogReply::Namespaces(report)) => {
+                fields.field(REDIS_DATABASES, 0, &mut report.redis_databases)?;
+                fields.field(LACKS_REDIS_MAPPING, 0, &mut report.lacks_redis_mapping)?;
                 report.namespaces.iter_mut().enumerate().try_for_each(|(item, info)| {
                     fields.field(NAMESPACE_QUOTA, item, &mut info.quota)?;
                     fields.field(NAMESPACE_ATOMIC, item, &mut info.is_atomic)?;

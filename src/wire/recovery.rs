@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use dynamomini_model::types::{Copies, PartitionId};
 use dynamomini_model::version::{Dot, Siblings, Stamp};
+use dynamomini_placement::redis_databases::RedisMapping;
 use serde::{Deserialize, Serialize};
 
 use crate::blob::Blob;
@@ -42,6 +43,12 @@ pub struct LastSeen {
     /// forgets these records when it restarts.
     #[serde(rename = "held")]
     pub writes: Vec<SeenWrite>,
+    /// The mapping with which the responder's cluster was founded.
+    #[serde(skip)]
+    pub redis_mapping: RedisMapping,
+    /// Whether the responder has an empty store, and has yet to learn that mapping.
+    #[serde(skip)]
+    pub lacks_redis_mapping: bool,
 }
 
 /// A record that a store was observed to hold.
@@ -102,7 +109,8 @@ mod tests {
         let keys = vec![(Blob::copy(b"k"), vec![(dot, Stamp(4))])];
         let storage_key = StorageKeyRef { bucket: dynamomini_model::types::Bucket(7), key: Blob::copy(b"k") };
         let checkpoint = Some(Checkpoint { starts: 1, start_id: 2, sequence: 3 });
-        let last_seen = LastSeen { checkpoint, writes: vec![SeenWrite { storage_key, dots: vec![dot] }] };
+        let writes = vec![SeenWrite { storage_key, dots: vec![dot] }];
+        let last_seen = LastSeen { checkpoint, writes, ..LastSeen::default() };
         assert_eq!(hex(&last_seen), "010102030107016b01010203");
         assert_eq!(
             hex(&DroppedRequest { partition: PartitionId(7), copies: Copies::settled(3), keys }),

@@ -358,8 +358,8 @@ async fn check_import_of_dump(cluster: &Cluster, file: &str) {
 
     // Database 3 has a key, and database 0 has none.
     fs::write(file, b"REDIS0009\xfe\x03\x00\x01k\x01v\xff\0\0\0\0\0\0\0\0").unwrap();
-    assert_eq!(cli(cluster, &["import", file]).await["other_databases"], json!({"3": 1}));
-    assert_eq!(cli(cluster, &["import", file, "--all-databases"]).await["keys"], 1);
+    assert_eq!(cli(cluster, &["import", file, "--database", "0"]).await["other_databases"], json!({"3": 1}));
+    assert_eq!(cli(cluster, &["import", file]).await["keys"], 1);
     assert_eq!(try_cli(cluster, &["get", "k", "--namespace", "redis-db3", "--out", "-"]).await.stdout, b"v");
     assert_eq!(
         cli(cluster, &["import", file, "--database", "3", "--namespace", "orders"]).await["given_default_ttl"],

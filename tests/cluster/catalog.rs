@@ -173,9 +173,10 @@ async fn node_that_was_down_enforces_all_changes() {
         returning_node_enforces_everything(&mut cluster).await;
         done.cancel();
     });
+    let merging = client.with_sloppy_reads();
     let (strict, sloppy, (), ()) = tokio::join!(
         run_until(&steady, LOAD, "strict", done.cancelled()),
-        run_until(&client, LOAD, "sloppy", done.cancelled()),
+        run_until(&merging, LOAD, "sloppy", done.cancelled()),
         increment(&redis, &increments, &done),
         changes,
     );

@@ -57,6 +57,7 @@ mod pubsub;
 mod quotas;
 mod recovery;
 mod redis_clients;
+mod redis_defaults;
 mod rejections;
 mod remedies;
 mod renewal;

@@ -182,12 +182,19 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts `dev` with additional arguments and waits until it is ready.
+    /// Like [`Self::start_default`], with `--sharded` unless the arguments have `--atomic`. Redis clients and native clients
+    /// then share the namespace `default`.
     pub(crate) async fn start(arguments: &[&str]) -> Self {
+        let sharded: &[&str] = if arguments.contains(&"--atomic") { &[] } else { &["--sharded"] };
+        Self::start_default(&[sharded, arguments].concat()).await
+    }
+
+    /// Starts `dev` with additional arguments and waits until it is ready.
+    pub(crate) async fn start_default(arguments: &[&str]) -> Self {
         Self::start_from(program_path(), arguments).await
     }
 
-    /// Like [`Self::start`], with another binary.
+    /// Like [`Self::start_default`], with another binary.
     pub(crate) async fn start_from(program: &str, arguments: &[&str]) -> Self {
         let mut cluster = Self::stopped(program);
         cluster.restart_dev(arguments).await;

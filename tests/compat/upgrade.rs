@@ -21,7 +21,7 @@ use crate::{atomic_data, stream_data};
 const LOAD: Load = Load { requests: usize::MAX, per_second: 50, keys: 40 };
 const SETTINGS: [&str; 6] = [
     "--",
-    // Sloppy quorums would allow a read to miss a write.
+    // On nodes of release 0.5.0, sloppy quorums would allow a read to miss a write.
     "--set=namespaces.default.sloppy=false",
     // Few partitions keep anti-entropy short.
     "--set=cluster.partitions=16",

@@ -10,17 +10,19 @@ use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
 use dynamomini::client::{Client, ClientBuilder, Hedging};
-use dynamomini::common::env::{Env, TimeBounds};
+use dynamomini::common::env::Env;
 use dynamomini::common::meter::Value;
+use dynamomini::common::time_bounds::TimeBounds;
 use dynamomini::limits;
 use dynamomini::membership::members::gossip::GossipParts;
 use dynamomini::membership::swim::Config;
 use dynamomini::model::rate_limits::RateLimits;
 use dynamomini::net::link::{Link, LinkSettings};
 use dynamomini::net::{BindConfig, Endpoint, EndpointKeys, Expect, PemFile, Socket, TlsMaterial, TransportSettings};
-use dynamomini::node::{AdmissionLimits, Founding, Node, OwnershipParts, Parts, ProcessHost, Timeouts};
+use dynamomini::node::{AdmissionLimits, Founding, Node, OwnershipParts, Parts, ProcessHost, RedisMapping, Timeouts};
 use dynamomini::placement::layout::{Change, Layout};
 use dynamomini::replication::transfer::JoinRole;
+use dynamomini::resp::{GapPolicy, PipelineOrder};
 use dynamomini::storage::{
     Disk, Durability, Engine, Memory, MemoryProbe, MemorySnapshot, MemoryUsage, OpenError, StoreConfig, StoreError,
     StoreIdentity, awaited,
@@ -113,6 +115,12 @@ pub(crate) struct Setup {
     pub(crate) waits_for_unreadable_disk: bool,
     /// Makes the nodes delay writes to form larger batches.
     pub(crate) is_cpu_bound: bool,
+    /// The Redis mapping with which a node would found a cluster.
+    pub(crate) redis_mapping: RedisMapping,
+    /// Gives the Redis listeners the default settings instead of [`listeners::settings`] and the choices below.
+    pub(crate) has_default_listeners: bool,
+    /// Makes pipelined writes take effect in order.
+    pub(crate) orders_writes: bool,
     /// Makes the Redis listeners disconnect subscribers that may have missed a message.
     pub(crate) disconnects_at_gap: bool,
     /// Whether listeners close a connection instead of reporting that an atomic namespace is unavailable.
@@ -449,7 +457,7 @@ impl Cluster {
         let has_lost_token = self.setup.needs_founding_token && self.lost_directories.contains(&number);
         let founding = if has_lost_token { Founding::Denied } else { Founding::Allowed };
         let parts = Parts {
-            ownership: OwnershipParts { data_dir, joining, founding },
+            ownership: OwnershipParts { data_dir, joining, founding, redis_mapping: self.setup.redis_mapping },
             gossip: self.gossip(name_number, number),
             cluster,
             engine: engine.clone(),
@@ -486,11 +494,17 @@ impl Cluster {
             address: Some(format!("{}:6379", address(number).ip())),
             prefixes,
             databases: [Namespace::default()].into_iter().chain(self.setup.second_database.clone()).collect(),
-            disconnects_at_gap: self.setup.disconnects_at_gap,
+            disconnects_at: if self.setup.disconnects_at_gap { GapPolicy::AnyGap } else { GapPolicy::KnownLoss },
+            pipelines: Some(if self.setup.orders_writes { PipelineOrder::Writes } else { PipelineOrder::Concurrent }),
             disconnects_in_outage: self.setup.disconnects_in_outage,
             sentinel_name: self.setup.sentinel_name.map(str::to_owned),
             ..listeners::settings()
         };
+        let settings = match self.setup.has_default_listeners {
+            true => dynamomini::resp::Settings { address: settings.address, ..listeners::default_settings() },
+            false => settings,
+        };
+        node.set_redis_databases(settings.databases.clone());
         self.listeners.open(number, &node, settings, &world.env());
         self.running.insert(number, RunningNode { world, address: address(number), engine, node });
         Ok(())
@@ -536,6 +550,11 @@ impl Cluster {
     pub(crate) fn configure_listener(&self, number: usize, settings: dynamomini::resp::Settings) {
         let RunningNode { node, world, .. } = &self.running[&number];
         self.listeners.open(number, node, settings, &world.env());
+    }
+
+    /// Changes the Redis mapping with which the nodes that start from now on would found a cluster.
+    pub(crate) fn set_redis_mapping(&mut self, mapping: RedisMapping) {
+        self.setup.redis_mapping = mapping;
     }
 
     /// Erases all data of a node, which must be down.

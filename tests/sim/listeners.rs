@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use dynamomini::common::env::Env;
 use dynamomini::node::{DisconnectReason, Node, RedisMeters};
-use dynamomini::resp::{ScriptSettings, Settings, StreamListener};
+use dynamomini::resp::{PipelineOrder, ScriptSettings, Settings, StreamListener};
+use dynamomini::types::Namespace;
 
 use crate::linearizability::workload::Servers;
 use crate::resp_client::Connection;
@@ -19,8 +20,19 @@ pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 /// The capacity of a connection in each direction.
 const PIPE_BYTES: usize = 64 * 1024;
 
-/// Returns the settings with which every listener starts.
+/// Returns the settings of most tests: those of `dev --sharded`, with error replies during an outage.
 pub(crate) fn settings() -> Settings {
+    Settings {
+        databases: vec![Namespace::default()],
+        pipelines: Some(PipelineOrder::Concurrent),
+        splits_commands: true,
+        disconnects_in_outage: false,
+        ..default_settings()
+    }
+}
+
+/// Returns the default settings, with limits that suit the simulation.
+pub(crate) fn default_settings() -> Settings {
     // Simulated time stands still during a script, so the time limit is enforced by counting instructions. One million
     // instructions count as one millisecond.
     let scripts = ScriptSettings { timeout: Some(Duration::from_millis(1)), memory: 1 << 20 };

@@ -67,6 +67,7 @@ mod quotas;
 mod rate_limits;
 mod recovery;
 mod redis_connections;
+mod redis_defaults;
 mod redis_equivalence;
 mod redis_limitations;
 mod redis_namespaces;

@@ -28,7 +28,7 @@ async fn start(simulation: Simulation, nodes: usize) -> Cluster {
 /// Starts three nodes, of which n1 disconnects its subscribers when they may have missed a message.
 async fn start_strict(simulation: Simulation) -> Cluster {
     let cluster = start(simulation, 3).await;
-    cluster.configure_listener(1, Settings { disconnects_at_gap: true, ..settings() });
+    cluster.configure_listener(1, Settings { disconnects_at: dynamomini::resp::GapPolicy::AnyGap, ..settings() });
     cluster
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dynamomini::limits;
-use dynamomini::resp::Settings;
+use dynamomini::resp::{PipelineOrder, Settings};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Cluster, Setup, address};
@@ -58,7 +58,7 @@ fn long_pipeline_completes_or_fails_clearly() {
 }
 
 /// The first read of a pipeline waits for a distant node. The final write, which uses another key, overtakes that read
-/// unless `ordered_pipelines` is set or a barrier comes between them. A barrier is a command, such as `WAIT` or
+/// only in a concurrent pipeline, and unless a barrier comes between them. A barrier is a command, such as `WAIT` or
 /// `PUBLISH`, that waits for all earlier commands.
 #[test]
 fn barrier_or_setting_orders_different_keys() {
@@ -67,11 +67,16 @@ fn barrier_or_setting_orders_different_keys() {
         let cluster = start(simulation, 3).await;
         cluster.network.set_both(address(1).ip(), address(3).ip(), |link| link.latency = LATENCY);
         let mut observer = cluster.listeners.connection(1);
-        let cases =
-            [(false, "PING", false), (false, "WAIT 0 0", true), (false, "PUBLISH c m", true), (true, "PING", true)];
+        let cases = [
+            (Some(PipelineOrder::Concurrent), "PING", false),
+            (Some(PipelineOrder::Concurrent), "WAIT 0 0", true),
+            (Some(PipelineOrder::Concurrent), "PUBLISH c m", true),
+            (Some(PipelineOrder::All), "PING", true),
+            (None, "PING", true),
+        ];
 
-        for (round, (ordered_pipelines, between, is_ordered)) in cases.into_iter().enumerate() {
-            cluster.configure_listener(1, Settings { ordered_pipelines, ..settings() });
+        for (round, (pipelines, between, is_ordered)) in cases.into_iter().enumerate() {
+            cluster.configure_listener(1, Settings { pipelines, ..settings() });
             let mut client = cluster.listeners.connection(1);
             let last = format!("SET ready{round} 1");
             let started = Instant::now();

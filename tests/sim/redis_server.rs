@@ -7,7 +7,7 @@ use dynamomini::resp::{Mode, Settings};
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
-use crate::listeners::COMMAND_TIMEOUT;
+use crate::listeners::settings;
 use crate::network::Conditions;
 use crate::resp_client::{Connection, Reply};
 use crate::world::{Simulation, simulate};
@@ -21,10 +21,6 @@ async fn start(simulation: Simulation, nodes: usize, settings: &Settings) -> Clu
     (1..=nodes).for_each(|number| cluster.configure_listener(number, settings.clone()));
     sleep(DETECTION_TIME).await;
     cluster
-}
-
-fn settings() -> Settings {
-    Settings { timeout: COMMAND_TIMEOUT, ..Settings::default() }
 }
 
 /// Sends each command, and checks that the displayed reply starts with the expected text.

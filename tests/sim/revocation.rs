@@ -26,7 +26,11 @@ use crate::world::{EPOCH_MS, Simulation, for_each_seed, seeds, simulate};
 const DETECTION_TIME: Duration = Duration::from_secs(10);
 
 async fn start(simulation: Simulation, nodes: usize) -> Cluster {
-    let setup = Setup { nodes, survives_crash: true, ..Setup::default() };
+    start_with(simulation, Setup { nodes, ..Setup::default() }).await
+}
+
+async fn start_with(simulation: Simulation, setup: Setup) -> Cluster {
+    let setup = Setup { survives_crash: true, ..setup };
     let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
     sleep(DETECTION_TIME).await;
     cluster
@@ -96,7 +100,8 @@ async fn assert_closed(connection: &mut Connection, error: &str) {
 fn revocation_under_load_with_a_node_down() {
     for_each_seed(seeds(1, 2), |seed| {
         simulate(seed, 0.0, |simulation| async move {
-            let mut cluster = start(simulation, 5).await;
+            // With five copies, every key keeps a majority while one node is down and another is revoked.
+            let mut cluster = start_with(simulation, Setup { nodes: 5, copies: Some(5), ..Setup::default() }).await;
             let (admin, leaked, other) = (cluster.pinned(1, 1).await, cluster.client(2).await, cluster.client(3).await);
             let leaked_at_n5 = cluster.pinned(4, 5).await;
             let mut watch = leaked.watch("secret", WatchOptions::default());

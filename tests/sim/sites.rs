@@ -242,7 +242,7 @@ fn both_sites_serve_requests_during_a_long_partition() {
                 assert_eq!(values(other, &format!("s{index}-{number}"), local).await, [number.to_string()]);
             }
             assert_eq!(values(other, &format!("last{index}"), local).await, [(count - 1).to_string()]);
-            assert_eq!(values(other, "shared", local).await, ["0", "1"]);
+            assert_eq!(values(other, "shared", local).await, ["1"], "the later overwrite wins");
         }
         sleep(Duration::from_secs(30)).await;
         assert_eq!(sites.metric(0, "dynamomini_site_lag_writes").await, [0.0; 3]);

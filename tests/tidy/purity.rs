@@ -4,10 +4,12 @@ use crate::source::{Source, Violation, is_within};
 
 /// Modules without I/O, clocks, randomness or tasks. They may only import each other.
 const PURE: &[&str] = &[
+    "common::escape",
     "common::knobs",
     "common::labels",
     "common::limits",
     "common::meter",
+    "common::time_bounds",
     "model",
     "placement",
     "atomic::election",

@@ -60,8 +60,8 @@ enum Format {
 }
 
 impl ImportEntries {
-    /// Starts reading `source`. `database` selects a database if the source is a Redis dump.
-    pub fn new(source: Source, database: u64) -> anyhow::Result<Self> {
+    /// Starts reading `source`. If that is a Redis dump, `database` selects one database instead of all.
+    pub fn new(source: Source, database: Option<u64>) -> anyhow::Result<Self> {
         Ok(Self(match source.content {
             Content::Dump(input) => Format::Dump(DumpEntries::new(input, source.name, database)?),
             Content::Json(_) => Format::Json(JsonEntries::new(source, None)?),
@@ -72,6 +72,22 @@ impl ImportEntries {
         matches!(self.0, Format::Dump(_))
     }
 
+    /// Returns the database of a dump whose keys come next.
+    pub fn database(&self) -> Option<u64> {
+        match &self.0 {
+            Format::Json(_) => None,
+            Format::Dump(dump) => Some(dump.database),
+        }
+    }
+
+    /// Continues with the next database, once the keys of the current one have been read. Returns false if there is none.
+    pub fn advance(&mut self) -> bool {
+        match &mut self.0 {
+            Format::Json(_) => false,
+            Format::Dump(dump) => dump.advance(),
+        }
+    }
+
     fn source(&mut self) -> &mut dyn EntrySource {
         match &mut self.0 {
             Format::Json(json) => json,
@@ -79,10 +95,11 @@ impl ImportEntries {
         }
     }
 
-    fn into_omissions(self) -> DumpOmissions {
-        match self.0 {
-            Format::Json(_) => DumpOmissions::default(),
-            Format::Dump(dump) => dump.omissions,
+    /// Adds to the report what the input has held besides the imported keys.
+    pub fn finish(self, report: &mut ImportReport) {
+        if let Format::Dump(dump) = self.0 {
+            report.omissions = dump.omissions;
+            report.geospatial = dump.geospatial;
         }
     }
 
@@ -92,20 +109,26 @@ impl ImportEntries {
     /// Fails if an import would stop before the end of the input. Invalid keys do not stop an import.
     pub fn check(mut self, mut on_key: impl FnMut(u64)) -> anyhow::Result<DumpOmissions> {
         let mut keys = 0;
-        while self.source().next(0)?.is_some() {
-            keys += 1;
-            on_key(keys);
+        loop {
+            if self.source().next(0)?.is_some() {
+                keys += 1;
+                on_key(keys);
+            } else if !self.advance() {
+                break;
+            }
         }
-        Ok(self.into_omissions())
+        let mut report = ImportReport::default();
+        self.finish(&mut report);
+        Ok(report.omissions)
     }
 }
 
-/// Writes all keys of `entries`, and adds the results to `report`.
+/// Writes the keys of `entries` up to the end of the current database, and adds the results to `report`.
 pub fn import<'a>(
     env: &'a Env,
     client: &'a Client,
     target: ImportTarget,
-    entries: ImportEntries,
+    entries: &'a mut ImportEntries,
     report: &'a mut ImportReport,
     on_event: &'a mut dyn FnMut(ImportEvent<'_>) -> anyhow::Result<()>,
 ) -> LocalBoxFuture<'a, anyhow::Result<()>> {
@@ -116,18 +139,14 @@ async fn run_import(
     env: &Env,
     client: &Client,
     ImportTarget { namespace, w, request_timeout }: ImportTarget,
-    mut entries: ImportEntries,
+    entries: &mut ImportEntries,
     report: &mut ImportReport,
     mut on_event: impl FnMut(ImportEvent<'_>) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let has_default_ttl = client.view().policy(&namespace).is_some_and(|policy| policy.ttl.is_some());
     let (client, is_atomic) = (&client.in_namespace(namespace.clone()), client.view().is_atomic(&namespace));
     if let Format::Dump(dump) = &mut entries.0 {
-        // The report covers all databases of the dump.
-        dump.geospatial = std::mem::take(&mut report.geospatial);
-        if is_atomic {
-            dump.allow_large_collections();
-        }
+        dump.allow_large_collections(is_atomic);
     }
     let env = &crate::clock::with_cluster_time(env, client).await?;
     let chunk_timeout = ChunkTimeout::default();
@@ -178,12 +197,6 @@ async fn run_import(
         }
         on_event(ImportEvent::Progress(report))?;
     }
-    if let Format::Dump(dump) = &mut entries.0 {
-        report.geospatial = std::mem::take(&mut dump.geospatial);
-    }
-    let omissions = entries.into_omissions();
-    let expired_fields = report.omissions.expired_fields + omissions.expired_fields;
-    report.omissions = DumpOmissions { expired_fields, ..omissions };
     Ok(())
 }
 

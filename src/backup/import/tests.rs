@@ -26,7 +26,7 @@ impl Read for Trickle {
 }
 
 fn open(input: impl Read + 'static) -> anyhow::Result<ImportEntries> {
-    ImportEntries::new(Source::new(Box::new(input), "input".to_owned())?, 0)
+    ImportEntries::new(Source::new(Box::new(input), "input".to_owned())?, None)
 }
 
 fn read(bytes: impl AsRef<[u8]>) -> anyhow::Result<Vec<Outcome>> {

@@ -21,5 +21,6 @@ pub(super) fn metadata() -> BackupMetadata {
         rate_limits: [].into(),
         quotas: [].into(),
         keyspaces: [].into(),
+        redis_databases: Vec::new(),
     }
 }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use dynamomini_backup::reader::{BackupReader, ReadOptions};
+use dynamomini_backup::redis_mapping;
 use dynamomini_backup::restore::{
     RestoreEvent, RestoreReport, Selection, atomic_targets, check_siblings, restore, single_valued_targets,
 };
@@ -33,6 +34,9 @@ into `dynamomini import -`. For a namespace other than the default, pass --names
 An atomic namespace is restored as a whole, and must be empty unless you pass --replace. It serves no clients until \
 the restore has finished or `dynamomini backup abandon` has been run. A collection whose pages are missing from the \
 backup is skipped and reported, and the exit status is then 1 unless you pass --force.
+
+If Redis database 0 was another namespace in the cluster that was backed up, the target adopts that namespace. Its own \
+database 0 must be empty for that.
 
 Each namespace is restored from the newest complete backup that contains it. The output shows which backups were used.
 
@@ -117,6 +121,15 @@ impl Args {
                 check_siblings(reader, &single_valued, &selection.prefix, context.env.wall_ms())
                     .context("nothing was restored")?;
             }
+            let mapping = match redis_mapping::required_mapping(client, &reader.metadata).await {
+                Ok(mapping) => mapping,
+                // A user who names the namespace knows where the keys go.
+                Err(error) if namespace.is_some() => {
+                    output::note(&format!("{error:#}"));
+                    None
+                }
+                Err(error) => bail!("nothing was restored: {error:#}, or restore each namespace with --namespace"),
+            };
             if replace && !atomic.is_empty() {
                 check_readable(&path, options).context("nothing was restored")?;
                 if !yes {
@@ -127,6 +140,10 @@ impl Args {
             }
             if create_namespaces {
                 Box::pin(namespaces::create_missing(client, &reader.metadata)).await?;
+            }
+            if let Some(mapping) = mapping.filter(|mapping| client.view().policy(&mapping.namespace()).is_some()) {
+                redis_mapping::adopt(client, mapping).await?;
+                output::note(&format!("Redis database 0 is now namespace {}, as in the backup", mapping.namespace()));
             }
             let locked = atomic_targets(client, &reader.metadata, &selection.prefix)?;
             explain_interruption(&context.env, &locked)?;

@@ -169,6 +169,8 @@ pub(super) struct Cluster {
     program: &'static str,
     /// The `redis-cli` command line for the first node.
     redis_cli: String,
+    /// Redis database 0, once the nodes have started.
+    first_database: ready::FirstDatabase,
 }
 
 impl Cluster {
@@ -190,6 +192,7 @@ impl Cluster {
             // that timeout, because killing the guard would orphan the server.
             stop_redis: stop(guard::STOP_TIMEOUT + NODE_GRACE),
             program: "redis-server",
+            first_database: ready::FirstDatabase::default(),
             redis_cli,
         }
     }
@@ -227,7 +230,9 @@ impl Cluster {
         let nodes: Vec<_> = entries.iter().map(|entry| (entry.id.clone(), entry.quic.clone())).collect();
         let ready_result = self.await_startup(signals, "a node", ready::wait(&identity, &nodes)).await?;
         let file = ClusterFile { nodes: entries, client_config: self.paths.client_config() };
-        Ok(ready_result.map(|()| file))
+        let Some(first_database) = ready_result else { return Ok(None) };
+        self.first_database = first_database;
+        Ok(Some(file))
     }
 
     /// Starts the redis-server of a node.
@@ -351,7 +356,8 @@ impl Cluster {
             redis_cli,
             dir,
             default_dir,
-            atomic: adder.spec.atomic,
+            atomic: self.first_database.is_atomic,
+            redis_namespace: self.first_database.namespace.clone(),
         });
         let mut poll = interval(add_request::POLL_INTERVAL);
         loop {

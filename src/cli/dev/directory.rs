@@ -33,9 +33,12 @@ pub(super) struct Spec {
     pub(super) nodes: u16,
     pub(super) storage: Storage,
     pub(super) zones: u16,
-    /// Whether every Redis database is atomic.
+    /// Whether the namespace `default` is atomic.
     #[serde(default)]
     pub(super) atomic: bool,
+    /// Whether the nodes have the settings in [`provision::SHARDED`](crate::provision::SHARDED).
+    #[serde(default)]
+    pub(super) sharded: bool,
     /// The base port of the previous run, or 0 before the first run.
     pub(super) base_port: u16,
     /// Settings of all nodes, as `KEY=VALUE`.
@@ -119,6 +122,7 @@ impl ClusterDir {
                 storage: options.storage.unwrap_or(Storage::Embedded),
                 zones: options.zones.unwrap_or(1),
                 atomic: options.atomic,
+                sharded: options.sharded,
                 base_port: 0,
                 settings: options.settings.clone().unwrap_or_default(),
                 added: Vec::new(),
@@ -133,6 +137,15 @@ impl ClusterDir {
                         "{} contains a cluster that was created without --atomic; choose another directory with --dir, \
                          delete the directory and lose its data, or omit --atomic and convert each namespace with \
                          `dynamomini namespace set NAME --atomic true`",
+                        self.root.display()
+                    );
+                }
+                // Database 0 may be another namespace, whose keys would seem to vanish.
+                if options.sharded && !existing.sharded {
+                    bail!(
+                        "{} contains a cluster that was created without --sharded; choose another directory with --dir, \
+                         delete the directory and lose its data, or omit --sharded and pass \
+                         `-- --set redis.pipelines=concurrent --set redis.multi_key=per-key`",
                         self.root.display()
                     );
                 }
@@ -274,6 +287,7 @@ mod tests {
             ClusterOptions { storage: Some(Storage::Memory), ..ClusterOptions::default() },
             ClusterOptions { zones: Some(2), ..ClusterOptions::default() },
             ClusterOptions { atomic: true, ..ClusterOptions::default() },
+            ClusterOptions { sharded: true, ..ClusterOptions::default() },
         ] {
             assert!(cluster_dir.resolve_spec(&other).unwrap_err().to_string().contains("delete the directory"));
         }

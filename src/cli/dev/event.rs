@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use dynamomini_model::types::NodeName;
+use dynamomini_model::types::{Namespace, NodeName};
 use serde::Serialize;
 
 use crate::dev::files::NodeEntry;
@@ -24,7 +24,10 @@ pub(super) enum Event {
         redis_cli: String,
         dir: PathBuf,
         default_dir: bool,
+        /// Whether Redis database 0 is atomic.
         atomic: bool,
+        /// The namespace of Redis database 0.
+        redis_namespace: Namespace,
     },
     /// A node was added and is starting.
     Added { node: NodeEntry },
@@ -75,19 +78,18 @@ impl fmt::Display for Event {
                 write!(f, "starting {nodes} nodes{again}{zones}, {storage} storage, ports from {base_port}, in {dir}")
             }
             Self::Waiting { what } => write!(f, "waiting for {what}"),
-            Self::Ready { nodes, client_config, redis_cli, dir, default_dir, atomic } => {
+            Self::Ready { nodes, client_config, redis_cli, dir, default_dir, atomic, redis_namespace } => {
                 write_ready(f, nodes)?;
                 let config = if *default_dir {
                     String::new()
                 } else {
                     format!(" --config {}", program::shell_quote(client_config))
                 };
-                write_next_steps(f, nodes, &config, redis_cli)?;
-                if *atomic {
-                    writeln!(f, "\nEvery Redis database is atomic, as in a standalone Redis.")?;
-                } else {
-                    let command = format!("{} dev --atomic --dir atomic", program::name());
-                    writeln!(f, "\nFor job queues, and scripts or transactions on several keys: {command}")?;
+                write_next_steps(f, nodes, &config, redis_cli, redis_namespace)?;
+                let kind = if *atomic { "atomic" } else { "ordinary" };
+                writeln!(f, "\nRedis database 0 is the {kind} namespace {redis_namespace}.")?;
+                if !*atomic {
+                    writeln!(f, "Job queues, and scripts or transactions on several keys, need an atomic one.")?;
                 }
                 let dir = if *default_dir { String::new() } else { format!(" --dir {}", program::shell_quote(dir)) };
                 write!(f, "\nCtrl-C stops the cluster; `{} dev{dir}` restarts it with its data.", program::name())
@@ -118,13 +120,24 @@ fn write_ready(f: &mut fmt::Formatter<'_>, nodes: &[NodeEntry]) -> fmt::Result {
     nodes.first().map_or(Ok(()), |first| writeln!(f, "\nStatus page: http://{}/", first.admin))
 }
 
-fn write_next_steps(f: &mut fmt::Formatter<'_>, nodes: &[NodeEntry], config: &str, redis_cli: &str) -> fmt::Result {
+fn write_next_steps(
+    f: &mut fmt::Formatter<'_>,
+    nodes: &[NodeEntry],
+    config: &str,
+    redis_cli: &str,
+    redis_namespace: &Namespace,
+) -> fmt::Result {
     writeln!(f, "\nIn another terminal:")?;
     let program = program::name();
     writeln!(f, "  {program} set{config} greeting hello")?;
     writeln!(f, "  {program} get{config} greeting")?;
     writeln!(f, "  {program} top{config}")?;
-    writeln!(f, "  {redis_cli} get greeting")?;
+    if *redis_namespace == Namespace::default() {
+        writeln!(f, "  {redis_cli} get greeting")?;
+    } else {
+        writeln!(f, "  {redis_cli} incr visits")?;
+        writeln!(f, "  {program} get{config} --namespace {redis_namespace} visits")?;
+    }
     if let Some(last) = nodes.last() {
         writeln!(f, "  kill -9 {:<8} # crash {}; the other nodes keep serving", last.pid.unwrap_or_default(), last.id)?;
         writeln!(f, "  {program} node --config {}", program::shell_quote(&last.config))?;

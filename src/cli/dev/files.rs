@@ -133,6 +133,11 @@ fn node_table(paths: &ClusterPaths, spec: &Spec, ports: &Ports, index: u16, valu
         set(&mut table, "namespaces.default.atomic", true.into());
         set(&mut table, "redis.mode", "standalone".into());
     }
+    if spec.sharded {
+        for (key, value) in provision::SHARDED {
+            set(&mut table, &format!("redis.{key}"), value.into());
+        }
+    }
     for (key, value) in values {
         set(&mut table, key, to_toml(key, value));
     }

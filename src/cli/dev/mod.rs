@@ -41,10 +41,14 @@ pub(crate) struct Args {
     /// new cluster. An existing cluster keeps its zones.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u16).range(1..=i64::from(limits::DEV_NODES_MAX)))]
     zones: Option<u16>,
-    /// Replace a standalone Redis: make every Redis database atomic, and announce a standalone server. An existing
+    /// Make the namespace `default` atomic, let it be Redis database 0, and announce a standalone server. An existing
     /// cluster keeps this choice.
     #[arg(long)]
     atomic: bool,
+    /// Spread the keys of Redis clients over all nodes: database 0 is the ordinary namespace `default`, pipelined commands
+    /// may overtake each other, and commands on several keys are not atomic. An existing cluster keeps this choice.
+    #[arg(long, conflicts_with = "atomic")]
+    sharded: bool,
     /// The cluster directory. If it already contains a cluster, that cluster is restarted with its data.
     #[arg(long, value_name = "DIR", default_value = ".dynamomini")]
     dir: PathBuf,
@@ -62,10 +66,10 @@ pub(crate) struct Args {
 
 const HELP: &str = "Examples:
   dynamomini dev
-  dynamomini dev --atomic
+  dynamomini dev --sharded
   dynamomini dev --nodes 5 --storage redis --dir trial
   dynamomini dev add
-  dynamomini dev -- --redis-pipelines ordered
+  dynamomini dev -- --redis-mode standalone
   dynamomini dev --zones 3 -- --set storage.durability=interval --log-level debug
 
 Once all nodes are serving requests, the command prints a line that starts with \"ready\".
@@ -111,6 +115,7 @@ struct ClusterOptions {
     storage: Option<Storage>,
     zones: Option<u16>,
     atomic: bool,
+    sharded: bool,
     base_port: Option<u16>,
     settings: Option<Vec<String>>,
 }
@@ -125,8 +130,8 @@ impl Args {
         }
         context.init_logging()?;
         let settings = if self.settings.is_empty() { None } else { Some(settings::parse(&self.settings)?) };
-        let Self { nodes, storage, zones, atomic, base_port, .. } = self;
-        let options = ClusterOptions { nodes, storage, zones, atomic, base_port, settings };
+        let Self { nodes, storage, zones, atomic, sharded, base_port, .. } = self;
+        let options = ClusterOptions { nodes, storage, zones, atomic, sharded, base_port, settings };
         context.block_on(Some(1), cluster::run(context, self.dir, options))
     }
 }

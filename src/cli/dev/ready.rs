@@ -6,7 +6,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use dynamomini_client::{Client, ClientBuilder};
 use dynamomini_model::storage_health::StorageHealth;
-use dynamomini_model::types::NodeName;
+use dynamomini_model::types::{Namespace, NodeName};
+use dynamomini_placement::redis_databases::is_created_on_demand;
 use dynamomini_transport::link::LinkSettings;
 use dynamomini_transport::{TlsFiles, TlsMaterial};
 use dynamomini_wire::gossip::MemberState;
@@ -48,11 +49,18 @@ pub(super) fn builder<'a>(
     Ok(nodes.fold(builder, |builder, quic| builder.node(quic)))
 }
 
+/// The namespace of Redis database 0.
+#[derive(Debug, Clone, Default)]
+pub(super) struct FirstDatabase {
+    pub(super) namespace: Namespace,
+    pub(super) is_atomic: bool,
+}
+
 /// Waits until all nodes are ready.
 ///
 /// # Errors
 /// Fails if the client cannot connect.
-pub(super) async fn wait(files: &TlsFiles, nodes: &[(NodeName, String)]) -> anyhow::Result<()> {
+pub(super) async fn wait(files: &TlsFiles, nodes: &[(NodeName, String)]) -> anyhow::Result<FirstDatabase> {
     let client = client(files, nodes.iter().map(|(_, quic)| quic.as_str()), STARTUP_TIMEOUT).await?;
     for (name, _) in nodes {
         while is_member(&client, name) && !is_ready(&client, name).await {
@@ -67,8 +75,30 @@ pub(super) async fn wait(files: &TlsFiles, nodes: &[(NodeName, String)]) -> anyh
             sleep(POLL_INTERVAL).await;
         }
     }
+
+    // The nodes of a new cluster create the namespace of database 0, which other clients may want to use at once.
+    let mut first = FirstDatabase::default();
+    for (name, _) in nodes {
+        while is_member(&client, name) {
+            let (reported, exists) = first_database(&client, name).await.unwrap_or((first, false));
+            first = reported;
+            if exists || Instant::now() >= deadline {
+                break;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
     client.close().await;
-    Ok(())
+    Ok(first)
+}
+
+/// Returns a node's database 0, and whether the node has no need to create its namespace.
+async fn first_database(client: &Client, name: &NodeName) -> Option<(FirstDatabase, bool)> {
+    let report = client.namespaces_on(name).await.ok().filter(|report| !report.lacks_redis_mapping)?;
+    let namespace = report.redis_databases.namespace(0);
+    let info = report.namespaces.iter().find(|info| info.name == namespace);
+    let exists = info.is_some() || !is_created_on_demand(&namespace);
+    Some((FirstDatabase { is_atomic: info.is_none_or(|info| info.is_atomic), namespace }, exists))
 }
 
 /// Returns whether a node owns data. The caller waits only for such nodes, and skips nodes that have left or await

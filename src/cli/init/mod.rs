@@ -34,7 +34,7 @@ Examples:
   dynamomini init --name shop db1.example.org db2.example.org db3.example.org
   dynamomini init db4.example.org
   dynamomini init --replace n2 db5.example.org
-  dynamomini init --dir queues --atomic --sentinel mymaster 10.0.0.1 10.0.0.2 10.0.0.3
+  dynamomini init --dir queues --sentinel mymaster 10.0.0.1 10.0.0.2 10.0.0.3
   dynamomini init --dir racks --storage redis --zone a,b,c db1 db2 db3";
 
 impl Args {

@@ -72,6 +72,11 @@ fn listeners(settings: &SharedSettings) -> String {
     if settings.atomic {
         text += "mode = \"standalone\"\n";
     }
+    if settings.sharded {
+        for (key, value) in provision::SHARDED {
+            text += &format!("{key} = \"{value}\"\n");
+        }
+    }
     if let Some(name) = &settings.sentinel {
         text += &format!("sentinel_name = {}\n", toml_string(name));
     }

@@ -27,9 +27,13 @@ pub(super) struct Options {
     /// The name of the cluster. Defaults to dynamomini.
     #[arg(long)]
     name: Option<ClusterName>,
-    /// Replace a standalone Redis: make every Redis database atomic, and announce a standalone server.
+    /// Make the namespace `default` atomic, let it be Redis database 0, and announce a standalone server.
     #[arg(long)]
     atomic: bool,
+    /// Spread the keys of Redis clients over all nodes: database 0 is the ordinary namespace `default`, pipelined commands
+    /// may overtake each other, and commands on several keys are not atomic.
+    #[arg(long, conflicts_with = "atomic")]
+    sharded: bool,
     /// Answer Sentinel clients under this master name, such as mymaster.
     #[arg(long, value_name = "NAME", value_parser = |text: &str| sentinel_name(text).map(|()| text.to_owned()))]
     sentinel: Option<String>,
@@ -77,6 +81,8 @@ pub(super) enum Storage {
 pub(super) struct SharedSettings {
     pub(super) name: ClusterName,
     pub(super) atomic: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) sharded: bool,
     pub(super) sentinel: Option<String>,
     pub(super) storage: Storage,
     pub(super) redis_port: u16,
@@ -264,6 +270,7 @@ impl Options {
         Ok(SharedSettings {
             name: self.name.clone().map_or_else(|| "dynamomini".parse(), Ok)?,
             atomic: self.atomic,
+            sharded: self.sharded,
             sentinel: self.sentinel.clone(),
             storage,
             redis_port,
@@ -280,6 +287,7 @@ impl Options {
         for (flag, differs) in [
             ("--name", self.name.as_ref().is_some_and(|given| given != name)),
             ("--atomic", self.atomic && !settings.atomic),
+            ("--sharded", self.sharded && !settings.sharded),
             ("--sentinel", self.sentinel.is_some() && self.sentinel != settings.sentinel),
             ("--storage", self.storage.is_some_and(|given| given != settings.storage)),
             ("--redis-port", self.redis_port.is_some_and(|given| given != settings.redis_port)),

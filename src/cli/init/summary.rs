@@ -80,8 +80,16 @@ impl Summary {
             if let Some(name) = &settings.sentinel {
                 notes.push(format!("Sentinel clients use the master name {name}."));
             }
-            if !settings.atomic {
-                notes.push("For job queues, scripts or transactions on several keys, create the cluster with --atomic instead.".to_owned());
+            if settings.sharded {
+                notes.push(
+                    "Job queues, and scripts or transactions on several keys, do not work with --sharded.".to_owned(),
+                );
+            } else if !settings.atomic {
+                notes.push(
+                    "Redis database 0 is the atomic namespace redis-db0, which must fit on one host. Other clients reach \
+                     it with --namespace redis-db0."
+                        .to_owned(),
+                );
             }
         }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use dynamomini_model::collection::EncodedValue;
 use dynamomini_model::internal_key::PageSource;
 use dynamomini_model::permission::Permission;
-use dynamomini_wire::command::{KeyChange, KeyPage, LiveValue};
+use dynamomini_wire::command::{Inputs, KeyChange, KeyPage, LiveValue};
 
 use crate::envelope::{Caller, DELETE_DENIED, PUT_DENIED};
 use crate::reply::CommandError;
@@ -22,6 +22,8 @@ pub(crate) struct OneKey {
     key: Option<Bytes>,
     caller: Caller,
     original: KeyState,
+    /// Whether the original state is only the newest of several values.
+    has_siblings: bool,
     /// The state of the key, once a command has written it.
     changed: Option<KeyState>,
 }
@@ -29,7 +31,12 @@ pub(crate) struct OneKey {
 impl OneKey {
     /// Creates the storage for a key and its value. Fails if the value has an unknown format.
     pub(crate) fn new(key: Option<Bytes>, current: Option<LiveValue>, caller: Caller) -> Result<Self, CommandError> {
-        Ok(Self { key, caller, original: KeyState::new(current)?, changed: None })
+        Ok(Self { key, caller, original: KeyState::new(current)?, has_siblings: false, changed: None })
+    }
+
+    /// Like [`Self::new`], for the key of a command at an owner.
+    pub(crate) fn of_inputs(key: Option<Bytes>, inputs: Inputs<'_>, caller: Caller) -> Result<Self, CommandError> {
+        Ok(Self { has_siblings: inputs.has_siblings, ..Self::new(key, inputs.current.cloned(), caller)? })
     }
 
     fn state(&self) -> &KeyState {
@@ -65,6 +72,13 @@ impl Storage for OneKey {
     }
 
     fn get(&self, key: &Bytes) -> Result<KeyState, CommandError> {
+        if self.has_siblings && self.changed.is_none() {
+            return Err(CommandError::SIBLINGS);
+        }
+        self.get_header(key, true)
+    }
+
+    fn get_header(&self, key: &Bytes, _: bool) -> Result<KeyState, CommandError> {
         debug_assert!(self.check_key(key).is_ok(), "the executor checks every key");
         Ok(self.state().clone())
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dynamomini_common::env::TimeBounds;
+use dynamomini_common::time_bounds::TimeBounds;
 use dynamomini_model::rdb::testing::{OLD_STREAM, REDIS_8, VALKEY_9, bodies_of, payload};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;

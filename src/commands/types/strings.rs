@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
-use dynamomini_common::env::TimeBounds;
 use dynamomini_common::limits;
+use dynamomini_common::time_bounds::TimeBounds;
 use dynamomini_model::collection::{EncodedValue, Value};
 use dynamomini_wire::command::Expiry;
 

@@ -10,29 +10,13 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::env::millis;
+use crate::time_bounds::TimeBounds;
 
 /// Clocks that differ by at most this many milliseconds agree.
 pub const CLOCK_TOLERANCE_MS: u64 = 10;
 
 /// Marks an offset that is not set.
 const NONE: i64 = i64::MIN;
-
-/// The range in which the current time lies, in milliseconds since the Unix epoch. The bounds are equal while a
-/// majority of the known clocks agrees with the host's.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TimeBounds {
-    /// The time by which expiry is judged.
-    pub earliest_ms: u64,
-    /// The time from which a new TTL counts.
-    pub latest_ms: u64,
-}
-
-impl TimeBounds {
-    /// Returns the bounds of a time that is known exactly.
-    pub const fn exact(wall_ms: u64) -> Self {
-        Self { earliest_ms: wall_ms, latest_ms: wall_ms }
-    }
-}
 
 /// The result of comparing the clocks, as offsets from [`ClusterClock::monotonic_ms`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

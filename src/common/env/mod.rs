@@ -29,7 +29,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 pub use backoff::Backoff;
-pub use clock::{CLOCK_TOLERANCE_MS, ClockVote, ClusterClock, TimeBounds};
+pub use clock::{CLOCK_TOLERANCE_MS, ClockVote, ClusterClock};
 pub use failures::PersistentFailure;
 use futures_util::FutureExt;
 pub use idle::PollScheduler;
@@ -53,6 +53,7 @@ use crate::env::jobs::Jobs;
 use crate::env::signal::Signal;
 use crate::hash_map::{HashKey, HashMap, HashSet};
 use crate::meter::micros;
+use crate::time_bounds::TimeBounds;
 
 const LOG_TARGET: &str = "dynamomini::common::env";
 

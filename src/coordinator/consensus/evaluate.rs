@@ -187,21 +187,26 @@ impl Evaluator<'_> {
         let now_ms = self.environment.now_ms;
         let has_expired = match &self.written {
             Some(written) => written.entry.as_ref().and_then(|entry| entry.expires_at).is_some_and(|at| at <= now_ms),
-            None => self.base.has_expired(ConflictPolicy::LastWriteWins, now_ms),
+            None => self.base.has_expired(self.environment.policy.conflict, now_ms),
         };
         if has_expired {
             self.written = Some(Written { entry: None, has_request_id: false });
         }
     }
 
-    /// Returns the key's live value. If there are siblings, only the newest counts: if that sibling is a tombstone or
-    /// has expired, the result is `None`.
+    /// Returns the key's live value. If there are several, it is the newest of them.
     fn current(&mut self) -> Option<LiveValue> {
         self.expire();
         match &self.written {
             Some(written) => written.entry.clone(),
             None => {
-                let version = self.base.latest(self.environment.now_ms)?;
+                let now_ms = self.environment.now_ms;
+                let version = match self.environment.policy.conflict {
+                    ConflictPolicy::LastWriteWins => self.base.latest(now_ms),
+                    ConflictPolicy::Siblings => {
+                        self.base.live(now_ms).max_by_key(|version| (self.base.visible_stamp(version), version.dot))
+                    }
+                }?;
                 Some(LiveValue { value: version.value.clone()?, expires_at: version.expires_at })
             }
         }
@@ -219,7 +224,7 @@ impl Evaluator<'_> {
         }
 
         let failure = match write.condition {
-            Some(Condition::IfAbsent) => self.exists(write).then_some("the key already exists"),
+            Some(Condition::IfAbsent) => self.current().is_some().then_some("the key already exists"),
             Some(Condition::IfCurrent) => {
                 (!self.is_current(&write.context)).then_some("the key has changed since it was read; read it again")
             }
@@ -237,12 +242,11 @@ impl Evaluator<'_> {
         quota.admit(self.current().map(|current| current.value.len()), new_len)
     }
 
-    fn exists(&mut self, write: &Write) -> bool {
-        let last_wins = self.environment.policy.conflict == ConflictPolicy::LastWriteWins;
-        if self.written.is_some() || write.sees_newest_only || last_wins {
-            return self.current().is_some();
-        }
-        self.base.live(self.environment.now_ms).next().is_some()
+    /// Checks whether the key has several live values.
+    fn has_siblings(&self) -> bool {
+        self.written.is_none()
+            && self.environment.policy.conflict == ConflictPolicy::Siblings
+            && self.base.live(self.environment.now_ms).nth(1).is_some()
     }
 
     /// Checks whether the key is unchanged since the read that returned this context.
@@ -317,6 +321,7 @@ impl Evaluator<'_> {
         let inputs = Inputs {
             command: &command.encoded.0,
             current: current.as_ref(),
+            has_siblings: self.has_siblings(),
             now_ms,
             ttl_start_ms,
             seed,

@@ -190,9 +190,6 @@ impl Forwarder {
         let trace = first.trace;
         if node != step.shared.id {
             submission.known_values = self.known.as_ref().map(|(_, digest)| *digest);
-            for command in submission.commands_mut() {
-                step.shared.abbreviate(&mut command.encoded, node);
-            }
             let call = PeerCall::Forward { sequence, request: Box::new(Request::Submit(submission)) };
             return step.call(node, call, CallOptions { trace, deadline, layout: Some(sent.layout) });
         }

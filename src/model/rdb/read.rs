@@ -61,6 +61,8 @@ pub struct DumpKey {
 #[derive(Debug, Clone, PartialEq)]
 pub enum Item {
     Key(DumpKey),
+    /// The start of the keys of a database.
+    Database(u64),
     /// Server state other than keys. The string describes the kind of state in the plural, such as "function
     /// libraries".
     Other(&'static str),
@@ -135,7 +137,10 @@ impl Parser {
             let other = |kind| Ok(Some(Item::Other(kind)));
             match input.byte()? {
                 opcode::END => self.finish()?,
-                opcode::SELECT_DB => self.database = input.length()?,
+                opcode::SELECT_DB => {
+                    self.database = input.length()?;
+                    return Ok(Some(Item::Database(self.database)));
+                }
                 opcode::EXPIRES_MS => self.expires_at = Some(input.number(8)?),
                 opcode::EXPIRES => self.expires_at = Some(input.number(4)? * 1_000),
                 opcode::RESIZE_DB => input.skip_lengths(2)?,
@@ -225,7 +230,9 @@ pub(super) fn read_value(input: &mut Input, type_byte: u8, version: &DumpVersion
         | value_type::STREAM_4
         | value_type::STREAM_5 => match stream::read(input, type_byte)? {
             _ if input.is_over_budget() => DumpValue::TooLarge,
-            stream => stream.to_value().map_or_else(DumpValue::InvalidStream, DumpValue::Value),
+            stream => {
+                stream.and_then(|stream| stream.to_value()).map_or_else(DumpValue::InvalidStream, DumpValue::Value)
+            }
         },
         value_type::ARRAY => skip::array(input).map(|()| DumpValue::Unsupported("an array".into()))?,
         value_type::MODULE => DumpValue::Unsupported(format!("of the module type {}", skip::module(input)?)),

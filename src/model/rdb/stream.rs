@@ -4,9 +4,11 @@
 //! deleted entries, a count of field names, those names, and a zero. Each entry then consists of its flags, the two
 //! differences between its ID and the base ID, its fields, and the number of these elements.
 
+use std::collections::BTreeSet;
+
 use bytes::{BufMut, Bytes};
 
-use crate::collection::stream::{Consumer, Group, PendingEntry, Stream, StreamEntry, StreamId};
+use crate::collection::stream::{Consumer, Group, InvalidStream, PendingEntry, Stream, StreamEntry, StreamId};
 use crate::rdb::input::Input;
 use crate::rdb::output::{Listpack, put_length, put_string};
 use crate::rdb::packed::listpack;
@@ -21,14 +23,21 @@ const SAME_FIELDS: i64 = 2;
 const NODE_ENTRIES: usize = 100;
 const NODE_BYTES: usize = 4096;
 
-/// Reads a stream. The result is incomplete if it exceeds the budget.
-pub(super) fn read(input: &mut Input, type_byte: u8) -> Result<Stream, RdbError> {
+/// Reads a stream. The result is incomplete if it exceeds the budget. The inner error concerns only this stream, so the
+/// rest of the dump can still be read.
+pub(super) fn read(input: &mut Input, type_byte: u8) -> Result<Result<Stream, InvalidStream>, RdbError> {
     let mut entries = Vec::new();
-    input.repeat(|input| read_node(input, &mut entries))?;
-    let length = input.length()?;
-    if length != entries.len() as u64 && !input.is_over_budget() {
-        return Err(RdbError::Corrupt);
-    }
+    let mut is_malformed = false;
+    input.repeat(|input| {
+        let base = input.string()?;
+        let elements = input.packed(listpack)?;
+        // Redis does not examine the entries of a node when it loads a dump.
+        is_malformed |= !input.is_over_budget() && decode_node(input, &base, &elements, &mut entries).is_err();
+        Ok(())
+    })?;
+    // Redis loads a stream whose stored length is wrong, as early versions of `XDEL` could leave it.
+    input.length()?;
+    let length = entries.len() as u64;
 
     let last_id = read_id(input)?;
     let mut stream = Stream { entries, last_id, entries_added: length, ..Stream::default() };
@@ -60,7 +69,7 @@ pub(super) fn read(input: &mut Input, type_byte: u8) -> Result<Stream, RdbError>
         })?;
         input.skip_lengths(2)?;
     }
-    Ok(stream)
+    Ok(if is_malformed { Err(InvalidStream("the entries of a node are malformed")) } else { Ok(stream) })
 }
 
 /// The unread elements of a node.
@@ -85,16 +94,16 @@ impl<'a> Elements<'a> {
     }
 }
 
-fn read_node(input: &mut Input, entries: &mut Vec<StreamEntry>) -> Result<(), RdbError> {
-    let base = input.string()?;
-    let elements = input.packed(listpack)?;
-    if input.is_over_budget() {
-        return Ok(());
-    }
+fn decode_node(
+    input: &mut Input,
+    base: &[u8],
+    elements: &[Bytes],
+    entries: &mut Vec<StreamEntry>,
+) -> Result<(), RdbError> {
     let (&[ms, seq], []) = base.as_chunks::<8>() else { return Err(RdbError::Corrupt) };
     let base = StreamId { ms: u64::from_be_bytes(ms), seq: u64::from_be_bytes(seq) };
 
-    let mut elements = Elements(&elements);
+    let mut elements = Elements(elements);
     elements.take(2)?;
     let names = elements.counted(1)?;
     elements.take(1)?;
@@ -156,14 +165,19 @@ fn read_group(input: &mut Input, type_byte: u8) -> Result<Group, RdbError> {
 
     if type_byte >= value_type::STREAM_5 {
         // The entries that `XNACK` has released have no owner, which Redis shows as a consumer without a name.
-        let owned = group.pending.len();
         read_owned(input, &deliveries, &Bytes::new(), &mut group.pending)?;
-        if group.pending.len() > owned && !group.consumers.iter().any(|consumer| consumer.name.is_empty()) {
-            group.consumers.push(Consumer { name: Bytes::new(), seen_ms: 0 });
+    }
+    // Redis also loads pending entries that no consumer owns. They get the consumer without a name, so that they can
+    // still be claimed.
+    if group.pending.len() < deliveries.len() && !input.is_over_budget() {
+        let owned: BTreeSet<StreamId> = group.pending.iter().map(|entry| entry.id).collect();
+        for Delivery { id, time_ms, count } in deliveries.into_iter().filter(|delivery| !owned.contains(&delivery.id)) {
+            group.pending.push(PendingEntry { id, consumer: Bytes::new(), delivered_ms: time_ms, deliveries: count });
         }
     }
-    if group.pending.len() != deliveries.len() && !input.is_over_budget() {
-        return Err(RdbError::Corrupt);
+    let has_unowned = group.pending.iter().any(|entry| entry.consumer.is_empty());
+    if has_unowned && !group.consumers.iter().any(|consumer| consumer.name.is_empty()) {
+        group.consumers.push(Consumer { name: Bytes::new(), seen_ms: 0 });
     }
     Ok(group)
 }

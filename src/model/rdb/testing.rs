@@ -22,7 +22,8 @@ pub const OLD_STREAM: &[u8] = b"\x0f\x01\x10\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02
 
 pub(super) fn read_chunks(chunks: impl Iterator<Item = Bytes> + 'static) -> Result<Vec<Item>, RdbError> {
     let mut parser = Parser::new(Box::new(chunks.map(Ok)))?;
-    std::iter::from_fn(|| parser.next_item().transpose()).collect()
+    let items = std::iter::from_fn(|| parser.next_item().transpose());
+    items.filter(|item| !matches!(item, Ok(Item::Database(_)))).collect()
 }
 
 /// Parses a dump, supplying the input in chunks of `chunk_len` bytes.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::env::Env;
+use dynamomini_gossip::members::peer::PeerState;
 use dynamomini_gossip::members::peers::{CallOptions, PeerError, unexpected};
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::keyspace::Keyspace;
@@ -37,6 +38,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// lock libraries subscribe briefly and often. If reading stopped immediately, each subscription would have to wait for
 /// a first poll of every peer.
 const LINGER: Duration = Duration::from_secs(30);
+/// The time after which an unreachable peer that gossip still finds running counts as a loss of messages. By then, the
+/// peer has discarded the first of them, and gossip would have noticed a crash.
+const CUT_OFF_TIME: Duration = limits::PUBSUB_RETENTION.saturating_mul(2);
 
 /// The subscribers that are connected to this node. No method may block.
 pub trait Subscribers: Send + Sync {
@@ -51,8 +55,8 @@ pub trait Subscribers: Send + Sync {
     fn disconnect_all(&self) -> usize;
 
     /// Handles a gap in the messages of one node. `missed` is the number of messages that are known to be missing.
-    /// Returns the number of affected subscribers.
-    fn on_gap(&self, missed: u64) -> usize;
+    /// Unless `is_loss_likely` is set, the node may have had no messages. Returns the number of affected subscribers.
+    fn on_gap(&self, missed: u64, is_loss_likely: bool) -> usize;
 
     /// Returns channels or patterns, each with its number of subscribers.
     ///
@@ -275,6 +279,7 @@ impl Following {
     /// peer is no longer a member.
     async fn follow(&self, node: NodeId, mut state: SourceState, mut cursor: Cursor) -> NodeId {
         let mut receivers = Vec::new();
+        let mut has_reported_cut = false;
         let is_attaching = state == SourceState::Attaching;
         let mut due =
             Instant::now() + if is_attaching { limits::PUBSUB_ACK_TIMEOUT } else { limits::PUBSUB_SILENCE_MAX };
@@ -287,10 +292,15 @@ impl Following {
                     if batch.follows_gap {
                         coverage::reached(Branch::PubsubGap);
                         let reason = "the peer could not resume from the last message received";
-                        self.report_gap(node, skipped(cursor, &batch), reason);
+                        let missed = skipped(cursor, &batch);
+                        // A peer that has never been followed cannot tell which of its messages precede the subscriptions.
+                        let has_published = matches!(batch.cursor, Cursor::At { sequence: 1.., .. });
+                        let may_have_missed = state == SourceState::Lost && cursor == Cursor::Unknown && has_published;
+                        self.report_gap(node, missed, missed > 0 || may_have_missed, reason);
                     }
                     receivers = batch.messages.into_iter().map(|item| self.deliver(item)).collect();
                     cursor = batch.cursor;
+                    has_reported_cut = false;
                     due = Instant::now() + limits::PUBSUB_SILENCE_MAX;
                     self.set_state(node, &mut state, SourceState::Current);
                 }
@@ -303,7 +313,12 @@ impl Following {
                     } else if Instant::now() >= due || state == SourceState::Attaching && peer.state().is_absent() {
                         if state == SourceState::Current {
                             coverage::reached(Branch::PubsubPeerLost);
-                            self.report_gap(node, 0, &error.reason.text);
+                            self.report_gap(node, 0, false, &error.reason.text);
+                        }
+                        // A peer that runs behind a broken link still accepts messages, and is about to discard them.
+                        let is_cut_off = peer.state() == PeerState::Unreachable && Instant::now() >= due + CUT_OFF_TIME;
+                        if is_cut_off && !std::mem::replace(&mut has_reported_cut, true) {
+                            self.report_gap(node, 0, true, "the peer is running, but has long been unreachable");
                         }
                         self.set_state(node, &mut state, SourceState::Lost);
                     }
@@ -313,7 +328,7 @@ impl Following {
         }
 
         if !matches!(cursor, Cursor::Start(_)) {
-            self.report_gap(node, 0, "the peer was removed before its last messages were received");
+            self.report_gap(node, 0, false, "the peer was removed before its last messages were received");
         }
         node
     }
@@ -348,8 +363,8 @@ impl Following {
         }
     }
 
-    fn report_gap(&self, node: NodeId, missed: u64, reason: &str) {
-        if self.subscribers().is_some_and(|subscribers| subscribers.on_gap(missed) > 0) {
+    fn report_gap(&self, node: NodeId, missed: u64, is_loss_likely: bool, reason: &str) {
+        if self.subscribers().is_some_and(|subscribers| subscribers.on_gap(missed, is_loss_likely) > 0) {
             let peer = self.base.views.name_of(node);
             tracing::warn!(%peer, reason, missed, "subscribers may have missed messages from a peer");
         }
@@ -386,7 +401,7 @@ impl Sink for Following {
     }
 
     fn on_gap(&self, keyspace: &Keyspace) {
-        if self.subscribers().is_some_and(|subscribers| subscribers.on_gap(0) > 0) {
+        if self.subscribers().is_some_and(|subscribers| subscribers.on_gap(0, true) > 0) {
             let namespace = keyspace.namespace();
             tracing::warn!(namespace, "subscribers may have missed messages from the transactions of a namespace");
         }

@@ -57,6 +57,10 @@ impl Stream {
             return 0;
         }
         if item.previous > self.latest {
+            // A stream that has just started cannot expect the predecessor.
+            if self.latest > 0 {
+                sink.on_gap(&self.keyspace);
+            }
             self.start = item.previous;
             self.has_reported_late = false;
         }
@@ -76,7 +80,10 @@ impl Stream {
     }
 
     fn give_up(&mut self, sink: &dyn Sink) {
-        sink.on_gap(&self.keyspace);
+        // Otherwise `advance` reports the gap.
+        if self.latest == 0 {
+            sink.on_gap(&self.keyspace);
+        }
         self.release(true, sink);
     }
 }

@@ -13,6 +13,7 @@ use crate::catalog::settings::NamespaceSettings;
 use crate::catalog::{Catalog, NamespaceEntry, Proposal};
 use crate::cluster_info::ClusterInfo;
 use crate::layout::Layout;
+use crate::redis_databases::RedisMapping;
 use crate::site_copies::SiteCopies;
 use crate::{anchor, limits};
 
@@ -50,6 +51,9 @@ pub enum CatalogChange {
     Revocation(RevocationChange),
     /// Selects the keyspace events. Only the Redis listener makes this change.
     KeyspaceEvents(EventFlags),
+    /// Selects the namespace of Redis database 0. Only a restore makes this change.
+    #[doc(hidden)]
+    RedisMapping(RedisMapping),
 }
 
 impl CatalogChange {
@@ -79,6 +83,10 @@ impl CatalogChange {
                 return Err(CatalogError::NoChange(format!("the keyspace events are already '{flags}'")));
             }
             Self::KeyspaceEvents(flags) => draft.catalog.keyspace_events = *flags,
+            Self::RedisMapping(mapping) if Some(*mapping) == catalog.choices.redis_mapping => {
+                return Err(CatalogError::NoChange(format!("Redis database 0 is already {}", mapping.namespace())));
+            }
+            Self::RedisMapping(mapping) => draft.catalog.choices.redis_mapping = Some(*mapping),
         }
 
         let Draft { layout, catalog, .. } = draft;
@@ -111,6 +119,7 @@ impl CatalogChange {
             Self::DropNamespace { namespace, .. } => format!("drop namespace {namespace}"),
             Self::Revocation(change) => change.describe(),
             Self::KeyspaceEvents(flags) => format!("set the keyspace events to '{flags}'"),
+            Self::RedisMapping(mapping) => format!("map Redis database 0 to namespace {}", mapping.namespace()),
         }
     }
 }

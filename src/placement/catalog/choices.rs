@@ -1,5 +1,4 @@
-//! The risks that an operator has accepted on purpose. A layout does not show them, because it has the same contents
-//! whether or not anyone has made a choice.
+//! The choices of an operator that a layout does not show, such as a risk that was accepted on purpose.
 
 use std::collections::BTreeMap;
 
@@ -9,14 +8,17 @@ use serde::{Deserialize, Serialize};
 use crate::cluster_info::ClusterInfo;
 use crate::layout::{Change, Layout};
 use crate::limits;
+use crate::redis_databases::RedisMapping;
 
-/// The choices of an operator. Each entry names the state that it applies to, so it ends with that state.
+/// The choices of an operator. Each risk names the state that it applies to, so it ends with that state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Choices {
     /// The replication factors below the default that were set explicitly.
     copies: BTreeMap<Namespace, u8>,
     /// The conversions that may discard siblings, each with the version in which its ownership change began.
     forced_conversions: BTreeMap<Namespace, u64>,
+    /// The mapping that replaces the one with which the cluster was founded.
+    pub redis_mapping: Option<RedisMapping>,
 }
 
 impl Choices {

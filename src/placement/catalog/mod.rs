@@ -48,7 +48,7 @@ pub struct Catalog {
     /// The member whose records the others do not accept. This field follows the keyspace events.
     #[serde(skip)]
     pub out_of_date: Option<OutOfDate>,
-    /// The risks that an operator has accepted. This field follows the out-of-date member.
+    /// The choices of an operator. This field follows the out-of-date member.
     #[serde(skip)]
     pub choices: Choices,
 }

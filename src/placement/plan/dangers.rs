@@ -1,9 +1,10 @@
 //! Safety checks that find out whether a change would endanger data or availability, or might never complete.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use dynamomini_common::escape::join;
 use dynamomini_model::hash::ClusterHash;
-use dynamomini_model::types::{Consistency, Copies, Namespace, NamespacePolicy, NodeId, NodeName};
+use dynamomini_model::types::{Consistency, Copies, Namespace, NamespacePolicy, NodeId, NodeName, Site};
 
 use crate::layout::{Change, Layout};
 use crate::limits;
@@ -57,6 +58,7 @@ pub(super) fn assess(
     };
     let absent: Vec<String> = absent_gainers(plan, view).map(describe).collect();
     plan.notes.extend(absent);
+    plan.notes.extend(describe_fixed_capacity(view, current));
     for ring in plan.rings.iter().filter(|ring| ring.max_over_mean.1 > IMBALANCE_THRESHOLD) {
         let n = ring.copies.next;
         let ratio = ring.max_over_mean.1;
@@ -85,6 +87,22 @@ pub(super) fn assess(
                 .to_owned(),
         );
     }
+}
+
+/// Names the atomic namespaces if the change adds owners, because each of them must still fit on one node.
+fn describe_fixed_capacity(view: &ClusterView, current: &Layout) -> Option<String> {
+    let next = view.layout().last_placement();
+    let owners = |sites: BTreeMap<Site, usize>| sites.into_values().sum::<usize>();
+    if owners(next.sites()) <= owners(current.last_placement().sites()) {
+        return None;
+    }
+    let atomic: Vec<Namespace> = next.anchors().map(|(namespace, _)| namespace).collect();
+    (!atomic.is_empty()).then(|| {
+        format!(
+            "an atomic namespace is stored whole on each of its owners, so these gain no capacity: {}",
+            join(&atomic)
+        )
+    })
 }
 
 /// Checks that the nodes named by the change are in the expected state. For example, a joining node must be up, and a

@@ -18,7 +18,6 @@ use dynamomini_gossip::members::peers::CallOptions;
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::{NodeId, NodeName};
-use dynamomini_replica::locator::Owners;
 use dynamomini_replica::read_gate::{ReadGate, ReadScope, RecoveryPhase};
 use dynamomini_transport::Identity;
 use dynamomini_wire::error::ServeError;
@@ -44,17 +43,9 @@ pub fn is_given_up(repairer: &Repairer, member: NodeId) -> bool {
         || repairer.view().layout().dead().any(|name| ClusterHash::node_id(name) == member)
 }
 
-/// Checks whether the only copy of a tree was lost with this node's store, and no operator has accepted that. Serving the
-/// tree would report its keys as missing.
-pub(crate) fn is_unaccepted_loss(repairer: &Repairer, tree: TreeId) -> bool {
-    repairer.recovery.has_lost_store()
-        && Owners::of(&repairer.view(), tree).read[..] == [repairer.id]
-        && !is_given_up(repairer, repairer.id)
-}
-
 fn has_unaccepted_loss(repairer: &Repairer) -> bool {
     repairer.recovery.has_lost_store()
-        && owned_trees(repairer).into_iter().any(|tree| is_unaccepted_loss(repairer, tree))
+        && owned_trees(repairer).into_iter().any(|tree| repairer.is_unaccepted_loss(tree))
 }
 
 /// Returns the members that have not reported what they remember of this node's store, except those that were given up.

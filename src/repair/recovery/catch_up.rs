@@ -302,7 +302,7 @@ impl<'a> CatchUp<'a> {
         for tree in repairer.replica.gate().unchecked(pending.to_vec()) {
             trees.remove(&tree);
         }
-        trees.retain(|tree| !awaited::is_unaccepted_loss(repairer, *tree));
+        trees.retain(|tree| !repairer.is_unaccepted_loss(*tree));
 
         // The first attempt synchronizes a tree with only one owner, preferably in this site. Most trees then match on
         // the remaining owners too, and need no further exchange. A pair whose roots could not be compared is exchanged

@@ -12,6 +12,7 @@ use dynamomini_common::env::{pause, track};
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::{Epoch, NodeId};
+use dynamomini_placement::redis_databases::RedisMapping;
 use dynamomini_replica::read_gate::{GateSnapshot, ReadScope, RecoveryPhase};
 use dynamomini_replica::storage_error;
 use dynamomini_replica::system::OwnCheckpoint;
@@ -94,6 +95,8 @@ struct Observations {
     members: BTreeSet<NodeId>,
     checkpoints: Vec<Checkpoint>,
     writes: Vec<SeenWrite>,
+    /// The Redis mapping of the members. `Separate` prevails, because a node of release 0.5.0 always reports `Shared`.
+    redis_mapping: Option<RedisMapping>,
 }
 
 impl Observations {
@@ -104,6 +107,12 @@ impl Observations {
         let query = |peer| async move { (peer, exchange_checkpoint(&repairer.peers, peer, None).await) };
         for (peer, response) in join_all(view.others().filter(is_pending).map(query)).await {
             let Some(response) = response else { continue };
+            if !response.lacks_redis_mapping {
+                self.redis_mapping = self.redis_mapping.max(Some(response.redis_mapping));
+            } else if !view.layout().current.has(&repairer.own_name()) && repairer.redis_mapping().founded().is_none() {
+                // Only a founding member may choose the mapping, so a newcomer asks again.
+                continue;
+            }
             self.members.insert(peer);
             self.checkpoints.extend(response.checkpoint);
             self.writes.extend(response.writes);
@@ -168,8 +177,31 @@ pub async fn looks_intact(base: &NodeHandles) -> Result<bool, StoreError> {
 /// Returns the stored form of a checkpoint in the gate's current phase.
 fn own_checkpoint(repairer: &Repairer, checkpoint: Checkpoint, gate: GateSnapshot) -> OwnCheckpoint {
     let is_precaution = super::is_precaution(repairer) && !gate.serves;
-    let has_lost_store = repairer.recovery.has_lost_store();
-    OwnCheckpoint { checkpoint, epoch: gate.epoch, serving_reads: gate.serves, is_precaution, has_lost_store }
+    OwnCheckpoint { serving_reads: gate.serves, is_precaution, ..catching_up(repairer, checkpoint, gate.epoch) }
+}
+
+/// Returns the stored form of a checkpoint for a store that is catching up.
+fn catching_up(repairer: &Repairer, checkpoint: Checkpoint, epoch: Epoch) -> OwnCheckpoint {
+    OwnCheckpoint {
+        checkpoint,
+        epoch,
+        serving_reads: false,
+        is_precaution: false,
+        has_lost_store: repairer.recovery.has_lost_store(),
+        // The startup check determines the mapping before it stores the first checkpoint.
+        redis_mapping: repairer.redis_mapping().founded().unwrap_or_default(),
+    }
+}
+
+/// Returns the mapping with which the cluster was founded, if this node or its store knows it.
+async fn load_redis_mapping(repairer: &Repairer) -> Result<Option<RedisMapping>, StoreError> {
+    let mapping = repairer.redis_mapping();
+    if mapping.founded().is_none()
+        && let Some(stored) = repairer.replica.own_checkpoint().await?
+    {
+        mapping.learn(stored.redis_mapping);
+    }
+    Ok(mapping.founded())
 }
 
 /// The result of one attempt to assess the store.
@@ -187,6 +219,7 @@ enum Assessment {
 async fn assess_store(repairer: &Repairer) -> Option<Checkpoint> {
     let began = Instant::now();
     let mut seen = Observations::default();
+    track("read the startup checkpoint", "", &load_redis_mapping(repairer).await);
     loop {
         seen.collect(repairer).await;
         seen.mark_reported(repairer);
@@ -240,6 +273,9 @@ async fn try_assess_store(base: &Repairer, seen: &Observations, may_be_new: bool
         coverage::reached(Branch::EmptyStoreUndecided);
         return Ok(Assessment::Undecided);
     }
+    let fallback = || base.redis_mapping().fallback(&base.view(), reason.is_some());
+    let known = stored.map(|stored| stored.redis_mapping).or(seen.redis_mapping);
+    base.redis_mapping().learn(known.unwrap_or_else(fallback));
     if reason.is_some() && base.replica.gate().is_blocked_by_full_disk() {
         // An earlier attempt let the node serve reads, before the member that knows better had responded.
         base.replica.gate().enter(RecoveryPhase::Checking, epoch, Checkpoint::default());
@@ -293,7 +329,7 @@ async fn try_assess_store(base: &Repairer, seen: &Observations, may_be_new: bool
     base.recovery.set_lost_store(has_lost_store);
     store_startup_checkpoint(
         base,
-        OwnCheckpoint { checkpoint: own, epoch, serving_reads: reason.is_none(), is_precaution, has_lost_store },
+        OwnCheckpoint { serving_reads: reason.is_none(), is_precaution, ..catching_up(base, own, epoch) },
         reason.is_none(),
     )
     .await?;
@@ -406,10 +442,7 @@ async fn start_catching_up(repairer: &Repairer, reason: &'static str, starts: u6
         if repairer.view().others().next().is_some() && repairer.replica.own_checkpoint().await?.is_none() {
             repairer.recovery.set_lost_store(true);
         }
-        let has_lost_store = repairer.recovery.has_lost_store();
-        let state =
-            OwnCheckpoint { checkpoint: own, epoch, serving_reads: false, is_precaution: false, has_lost_store };
-        repairer.replica.write_own_checkpoint(state).await
+        repairer.replica.write_own_checkpoint(catching_up(repairer, own, epoch)).await
     };
     let written = written.await;
     track("store the catching-up state", "", &written);
@@ -428,8 +461,7 @@ pub(super) async fn caught_up(repairer: &Repairer, generation: u64) -> Result<bo
         return Ok(false);
     }
 
-    let state =
-        OwnCheckpoint { checkpoint: own, epoch, serving_reads: true, is_precaution: false, has_lost_store: false };
+    let state = OwnCheckpoint { serving_reads: true, has_lost_store: false, ..catching_up(repairer, own, epoch) };
     repairer.replica.write_own_checkpoint(state).await?;
     repairer.recovery.set_lost_store(false);
     repairer.replica.gate().enter(RecoveryPhase::Serving, epoch, own);
@@ -552,7 +584,13 @@ pub fn serve_checkpoint<'a>(
             }) {
                 repairer.replica.write_checkpoints(epoch, &[(peer, reported)]).await?;
             }
-            Ok(LastSeen { checkpoint: known, writes: last_seen_writes::last_seen_at(repairer, peer).await? })
+            let redis_mapping = load_redis_mapping(repairer).await?;
+            Ok(LastSeen {
+                checkpoint: known,
+                writes: last_seen_writes::last_seen_at(repairer, peer).await?,
+                redis_mapping: redis_mapping.unwrap_or_default(),
+                lacks_redis_mapping: redis_mapping.is_none(),
+            })
         };
         response.await.map_err(|error: StoreError| storage_error(&error))
     })
@@ -632,6 +670,7 @@ mod tests {
             serving_reads,
             is_precaution: false,
             has_lost_store: false,
+            redis_mapping: RedisMapping::Shared,
         };
         let reason = |stored: Option<&OwnCheckpoint>, epoch_kept: bool, known: &[Checkpoint], lacks_writes| {
             catch_up_reason(

@@ -27,12 +27,14 @@ mod lost_hints;
 pub mod out_of_date;
 mod pairs;
 pub(super) mod promises;
+mod redis_mapping;
 mod steps;
 mod tasks;
 mod witnesses;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -42,8 +44,10 @@ pub use checkpoints::{looks_intact, mark_absent, postpone_collection, send_final
 use dynamomini_common::log_limiter::LogLimiter;
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::types::NodeId;
+use dynamomini_placement::redis_databases::RedisMapping;
 pub use handover_lease::{LeaseReply, request_handover_lease};
 use parking_lot::Mutex;
+pub use redis_mapping::ClusterMapping;
 pub use tasks::tasks;
 use tokio::time::Instant;
 pub use witnesses::{become_witness, find_witnesses, is_witness};
@@ -100,6 +104,7 @@ pub(crate) struct Recovery {
     /// The witnesses for this node, from its return until it has caught up.
     witnesses: Mutex<Option<witnesses::Witnesses>>,
     founding: Founding,
+    pub(crate) redis_mapping: Arc<ClusterMapping>,
     /// The time until which a former member may be handing over its records.
     collection_postponed_until: Mutex<Option<Instant>>,
     /// The owners that a precaution does without, because they have lost their catalog and exchange no records.
@@ -111,7 +116,7 @@ pub(crate) struct Recovery {
 }
 
 impl Recovery {
-    pub(super) fn new(data_dir: Option<PathBuf>, founding: Founding) -> Self {
+    pub(super) fn new(data_dir: Option<PathBuf>, founding: Founding, redis_mapping: RedisMapping) -> Self {
         Self {
             reported_members: Mutex::default(),
             checkpoint_lock: tokio::sync::Mutex::default(),
@@ -124,6 +129,7 @@ impl Recovery {
             dispensable: Mutex::default(),
             witnesses: Mutex::default(),
             founding,
+            redis_mapping: Arc::new(ClusterMapping::new(redis_mapping)),
             collection_postponed_until: Mutex::default(),
             rejecting: Mutex::default(),
             comparison_needs: Mutex::default(),
@@ -131,7 +137,7 @@ impl Recovery {
         }
     }
 
-    fn has_lost_store(&self) -> bool {
+    pub(crate) fn has_lost_store(&self) -> bool {
         self.has_lost_store.load(Ordering::Relaxed)
     }
 

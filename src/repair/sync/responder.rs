@@ -19,7 +19,6 @@ use futures_util::future::BoxFuture;
 use rand::RngExt;
 use tokio::time::Instant;
 
-use crate::recovery::awaited::is_unaccepted_loss;
 use crate::sync::records::{LeafRange, walk};
 use crate::{Repairer, limits};
 
@@ -37,7 +36,7 @@ fn verdict(repairer: &Repairer, peer: NodeId, root: &TreeRoot) -> RootVerdict {
         return RootVerdict::NotOwner;
     }
     // A new owner would find the empty tree equal to its own, and go on to report the lost keys as missing.
-    if is_unaccepted_loss(repairer, tree) {
+    if repairer.is_unaccepted_loss(tree) {
         return RootVerdict::NotReady;
     }
 

@@ -76,7 +76,9 @@ impl RequestOutcome {
                 | ErrorCode::Loading
                 | ErrorCode::OldLayout
                 | ErrorCode::OwnerDown => Self::Unavailable,
-                ErrorCode::OverQuota | ErrorCode::TransactionTooLarge => Self::Limit,
+                ErrorCode::OverQuota | ErrorCode::TransactionTooLarge | ErrorCode::TransactionOutOfMemory => {
+                    Self::Limit
+                }
                 ErrorCode::RateLimited { .. } => Self::RateLimited,
             },
             Some(ServeError::Overloaded(_)) => Self::Overloaded,
@@ -304,7 +306,7 @@ impl Meters {
             ("discarded", "Records deleted because their namespace was dropped.", &self.discarded),
             (
                 "siblings_left_out",
-                "Reads by Redis clients that returned only the newest of several siblings.",
+                "Reads by Redis clients that failed because the key has siblings.",
                 &self.siblings_left_out,
             ),
             ("evicted_keys", "Keys that this node has evicted from caches.", &self.evicted_keys),

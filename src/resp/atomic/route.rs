@@ -7,7 +7,6 @@ use dynamomini_commands::types::keys::CopyOptions;
 use dynamomini_model::types::Namespace;
 
 use crate::atomic_request::is_atomic;
-use crate::databases;
 use crate::server::Server;
 
 /// Returns the atomic namespace in which a command can run as a whole, if there is one.
@@ -38,7 +37,7 @@ pub(crate) fn namespace_of<'a>(
 pub(crate) fn omit_selected_database(server: &Server, selected: usize, command: &Command, args: &mut Args) {
     if command.handler == Some(Handler::Copy)
         && let Ok(CopyOptions { replaces, database: Some(number) }) = CopyOptions::parse(args)
-        && databases::parse_number(number, &server.settings.databases) == Ok(selected)
+        && server.databases.parse_number(number) == Ok(selected)
     {
         args.truncate(3);
         if replaces {

@@ -18,7 +18,7 @@ use rand::RngExt;
 
 use crate::handlers::pages::{CollectedKeys, Pages, SAMPLE_MIN};
 use crate::scope::{CommandScope, KeyPart, KeyWrite};
-use crate::{atomic_request, databases, limits, topology};
+use crate::{atomic_request, handlers, limits, topology};
 
 /// The maximum number of keys that one command deletes concurrently.
 const CONCURRENT_DELETES: usize = 32;
@@ -79,11 +79,17 @@ pub(crate) async fn copy(scope: CommandScope, args: Args) -> CommandResult {
     let CopyOptions { replaces, database } = CopyOptions::parse(&args)?;
     let mut target = scope.clone();
     if let Some(number) = database {
-        Arc::make_mut(&mut target.state).database = databases::parse_number(number, &scope.server.settings.databases)?;
+        Arc::make_mut(&mut target.state).database = scope.server.databases.parse_number(number)?;
     }
 
     if from == to && scope.namespace(from) == target.namespace(to) {
         return Err(SAME_KEY);
+    }
+
+    let is_atomic = |namespace| atomic_request::is_atomic(&scope.server, namespace);
+    if !scope.server.settings.splits_commands && !(is_atomic(scope.namespace(from)) && is_atomic(target.namespace(to)))
+    {
+        return Err(handlers::reject_split(&scope, &args[0]));
     }
 
     let state = scope.read(from).await?;
@@ -241,8 +247,8 @@ pub(crate) async fn flushdb(scope: CommandScope, args: Args) -> CommandResult {
 }
 
 pub(crate) async fn flushall(scope: CommandScope, args: Args) -> CommandResult {
-    let settings = &scope.server.settings;
-    let namespaces = settings.databases.iter().chain(settings.prefixes.iter().map(|(_, namespace)| namespace));
+    let routed = scope.server.settings.prefixes.iter().map(|(_, namespace)| namespace);
+    let namespaces = scope.server.databases.all().iter().chain(routed);
     // Skip the databases that have never been used, so that the client needs no grants for them.
     let namespaces = namespaces.filter(|namespace| !scope.server.is_unused(namespace)).collect();
     flush(&scope, &args, namespaces).await

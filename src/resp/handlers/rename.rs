@@ -1,24 +1,15 @@
 //! `RENAME` and `RENAMENX`. The two keys have different owners, so the value is copied and the source is then deleted.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini_commands::args::Args;
 use dynamomini_commands::reply::{CommandError, CommandResult, Reply};
-use dynamomini_commands::types::dump;
 use dynamomini_commands::update::KeyState;
-use dynamomini_common::env::Backoff;
 use dynamomini_transport::Permission;
-use dynamomini_wire::command::Watch;
-use tokio::time::sleep;
 
-use crate::limits;
+use crate::handlers::conditional::{Attempts, replace_if_unchanged};
 use crate::scope::CommandScope;
-
-/// The bounds of the delay before another attempt.
-const BACKOFF_MIN: Duration = Duration::from_millis(1);
-const BACKOFF_MAX: Duration = Duration::from_millis(20);
 
 pub(crate) async fn rename(scope: CommandScope, args: Args) -> CommandResult {
     rename_key(scope, &args[1], &args[2], true).await.map(|_| Reply::OK)
@@ -58,22 +49,17 @@ async fn move_value(
     replaces: bool,
     copy: &mut Option<KeyState>,
 ) -> Result<bool, CommandError> {
-    let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
-    for attempt in 0..limits::REDIS_RENAME_ATTEMPTS_MAX {
-        if attempt > 0 {
-            let delay = backoff.next(&mut scope.server.env.rng("redis"));
-            sleep(delay).await;
-        }
-
+    let mut attempts = Attempts::new();
+    while attempts.next(scope).await {
         // Read the destination first. If another `RENAME` of the same keys copies a newer value than the one that is
         // read below, it does so after this read. The write below then fails instead of replacing the newer value.
         let (destination, destination_watch) = scope.read_and_watch(to).await?;
         let (source, source_watch) = scope.read_and_watch(from).await?;
-        let Some(value) = &source.value else {
+        if source.value.is_none() {
             // A copy is not removed, because another `RENAME` may have deleted the source and rely on the same value.
             let vanished = CommandError::from_static("ERR the source was deleted after it had been copied");
             return Err(if copy.is_some() { vanished } else { CommandError::NO_SUCH_KEY });
-        };
+        }
         if !replaces && destination.value.is_some() {
             match copy {
                 None => return Ok(false),
@@ -82,41 +68,18 @@ async fn move_value(
             }
         }
 
-        let expires_at = source.expires_at.unwrap_or(0).to_string().into();
-        let restore = vec![
-            "restore".into(),
-            to.clone(),
-            expires_at,
-            dump::native_payload(value),
-            "replace".into(),
-            "absttl".into(),
-        ];
-        if !write_if_unchanged(scope, restore, destination_watch).await? {
+        if !replace_if_unchanged(scope, to, &source, destination_watch).await? {
             continue;
         }
         *copy = Some(source);
-        if write_if_unchanged(scope, vec!["del".into(), from.clone()], source_watch).await? {
+        if replace_if_unchanged(scope, from, &KeyState::default(), source_watch).await? {
             return Ok(true);
         }
     }
-
-    let attempts = limits::REDIS_RENAME_ATTEMPTS_MAX;
-    Err(CommandError::unavailable(format!(
-        "other clients changed the keys during each of {attempts} attempts, so the source was not deleted"
-    )))
+    Err(Attempts::exhausted("the source was not deleted"))
 }
 
 fn is_same(one: &KeyState, other: &KeyState) -> bool {
     let stored = |state: &KeyState| state.value.as_ref().map(|value| value.stored().clone());
     one.expires_at == other.expires_at && stored(one) == stored(other)
-}
-
-/// Runs a command on the key in `args[1]`. Returns false, and writes nothing, if that key has changed.
-async fn write_if_unchanged(scope: &CommandScope, args: Args, watch: Watch) -> Result<bool, CommandError> {
-    let key = args[1].clone();
-    let Some(mut outputs) = scope.transact(&key, &[args], Some(watch)).await? else { return Ok(false) };
-    match outputs.pop().ok_or(CommandError::MALFORMED_REPLY)?.reply {
-        Reply::Error(error) => Err(error),
-        _ => Ok(true),
-    }
 }

@@ -1,7 +1,7 @@
 //! The source code of the scripts that `EVALSHA` can run.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use dynamomini_commands::lua::sha1;
@@ -23,6 +23,8 @@ pub(crate) enum Origin {
 #[derive(Debug)]
 pub(crate) struct Cache {
     contents: Mutex<Contents>,
+    /// The scripts that commands in flight refer to. They outlive their eviction.
+    pins: Mutex<BTreeMap<ScriptId, Weak<Bytes>>>,
     headroom: Arc<Headroom>,
 }
 
@@ -46,11 +48,28 @@ struct Entry {
 
 impl Cache {
     pub(crate) fn new(headroom: Arc<Headroom>) -> Self {
-        Self { contents: Mutex::default(), headroom }
+        Self { contents: Mutex::default(), pins: Mutex::default(), headroom }
     }
 
     pub(crate) fn get(&self, id: &ScriptId) -> Option<Bytes> {
         self.contents.lock().touch(id).map(|entry| entry.source.clone())
+    }
+
+    /// Like [`Self::get`], and also finds a script that is only pinned.
+    pub(crate) fn get_or_pinned(&self, id: &ScriptId) -> Option<Bytes> {
+        self.get(id).or_else(|| Some(Bytes::clone(&*self.pins.lock().get(id)?.upgrade()?)))
+    }
+
+    /// Keeps a script available to [`Self::get_or_pinned`] for as long as the result exists.
+    pub(crate) fn pin(&self, id: ScriptId, source: &[u8]) -> Arc<Bytes> {
+        let mut pins = self.pins.lock();
+        if let Some(pin) = pins.get(&id).and_then(Weak::upgrade) {
+            return pin;
+        }
+        let pin = Arc::new(self.get(&id).unwrap_or_else(|| Bytes::copy_from_slice(source)));
+        pins.retain(|_, other| other.strong_count() > 0);
+        pins.insert(id, Arc::downgrade(&pin));
+        pin
     }
 
     /// Returns the ID of a script if it has been used again since it was added. Other nodes are then likely to need it
@@ -166,5 +185,16 @@ mod tests {
             cache.insert(&vec![byte; limits::SCRIPT_SOURCE_MAX], Origin::Load);
         }
         assert_eq!(cache.count(), limits::SCRIPT_CACHE_BYTES_MAX / limits::SCRIPT_SOURCE_MAX);
+    }
+
+    #[test]
+    fn pinned_script_outlives_a_flush() {
+        let cache = Cache::new(Arc::default());
+        let id = cache.insert(b"script", Origin::Load);
+        let pin = cache.pin(id, b"script");
+        cache.clear();
+        assert_eq!((cache.get(&id), cache.get_or_pinned(&id)), (None, Some("script".into())));
+        drop(pin);
+        assert_eq!(cache.get_or_pinned(&id), None);
     }
 }

@@ -147,9 +147,13 @@ impl ScriptRuntime for ScriptState {
         self.cache.id_if_reused(source)
     }
 
+    fn pin(&self, id: ScriptId, source: &[u8]) -> Arc<Bytes> {
+        self.cache.pin(id, source)
+    }
+
     fn serve_cache(&self, request: ScriptRequest) -> Option<Bytes> {
         match request {
-            ScriptRequest::Fetch(id) => return self.cache.get(&id),
+            ScriptRequest::Fetch(id) => return self.cache.get_or_pinned(&id),
             ScriptRequest::Store(source) => _ = self.cache.insert(&source, Origin::Load),
             ScriptRequest::Flush => self.cache.clear(),
             ScriptRequest::SetTimeout(timeout_ms) => self.set_timeout_ms(timeout_ms),

@@ -1,11 +1,15 @@
 //! The channels of keyspace events. A message on such a channel needs the grants for the key that it reports, whether a
 //! sequencer or a client has published it.
 
+use std::sync::Arc;
+
 use dynamomini_commands::args::integer;
 use dynamomini_model::event_flags::EventFlag;
 use dynamomini_model::types::Namespace;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::pubsub::{ChannelKind, KeyEvent, Message};
+
+use crate::databases::Databases;
 
 /// The start of the channels that are named after a key, and carry the name of the event.
 const KEYSPACE: &str = "__keyspace@";
@@ -19,15 +23,15 @@ pub(crate) fn is_event_channel(name: &[u8]) -> bool {
 }
 
 /// The listener's mapping of databases and prefixes to namespaces.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct EventChannels {
-    pub(crate) databases: Vec<Namespace>,
+    pub(crate) databases: Arc<Databases>,
     pub(crate) prefixes: Vec<(String, Namespace)>,
 }
 
 impl EventChannels {
     fn namespace(&self, database: usize, key: &[u8]) -> Option<&Namespace> {
-        let selected = self.databases.get(database)?;
+        let selected = self.databases.all().get(database)?;
         let route = self.prefixes.iter().find(|(prefix, _)| key.starts_with(prefix.as_bytes()));
         Some(route.map_or(selected, |(_, namespace)| namespace))
     }
@@ -35,7 +39,7 @@ impl EventChannels {
     /// Returns the messages of an event. There are none if this listener's clients cannot reach the key. A key that only
     /// its prefix routes to the namespace is in every database, and is reported for database 0.
     pub(super) fn messages(&self, namespace: &str, event: &KeyEvent) -> [Option<Message>; 2] {
-        let database = self.databases.iter().position(|one| one.as_str() == namespace).unwrap_or(0);
+        let database = self.databases.all().iter().position(|one| one.as_str() == namespace).unwrap_or(0);
         let is_reachable = self.namespace(database, &event.key).is_some_and(|found| found.as_str() == namespace);
         let message = |flag, prefix: &str, suffix: &[u8], payload: &[u8]| {
             (is_reachable && event.flags.contains(flag)).then(|| Message {

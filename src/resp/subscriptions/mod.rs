@@ -10,5 +10,6 @@ mod registry;
 mod subscriber;
 
 pub(super) use event_channels::{EVENT_PREFIXES, EventChannels, is_event_channel};
+pub use registry::GapPolicy;
 pub(super) use registry::{Registry, Topic};
 pub(super) use subscriber::Subscriber;

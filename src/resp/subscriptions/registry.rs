@@ -51,6 +51,17 @@ impl Topic {
     }
 }
 
+/// The gaps in the published messages at which a node disconnects its subscribers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GapPolicy {
+    /// Gaps are only counted.
+    Never,
+    /// Another node has discarded messages, or keeps running while it is unreachable.
+    KnownLoss,
+    /// Also the failure of a node that may have had no messages.
+    AnyGap,
+}
+
 /// Estimates the cost of matching a pattern, as the number of pattern bytes that may be compared with each byte of a
 /// channel name. The literal prefix and suffix of the pattern are compared only once, and are not counted.
 fn pattern_cost(pattern: &[u8]) -> usize {
@@ -188,7 +199,7 @@ pub(crate) struct Registry {
     meters: Arc<RedisMeters>,
     headroom: Arc<Headroom>,
     /// Whether the subscribers are disconnected when they may have missed a message.
-    disconnects_at_gap: bool,
+    disconnects_at: GapPolicy,
     pub(crate) event_channels: EventChannels,
 }
 
@@ -196,7 +207,7 @@ impl Registry {
     pub(crate) fn new(
         meters: Arc<RedisMeters>,
         headroom: Arc<Headroom>,
-        disconnects_at_gap: bool,
+        disconnects_at: GapPolicy,
         event_channels: EventChannels,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -204,7 +215,7 @@ impl Registry {
             queued: QueuedBytes::default(),
             meters,
             headroom,
-            disconnects_at_gap,
+            disconnects_at,
             event_channels,
         })
     }
@@ -356,8 +367,13 @@ impl Subscribers for Registry {
         tables.members.len()
     }
 
-    fn on_gap(&self, missed: u64) -> usize {
-        let affected = if self.disconnects_at_gap { self.disconnect_all() } else { self.subscriber_count() };
+    fn on_gap(&self, missed: u64, is_loss_likely: bool) -> usize {
+        let disconnects = match self.disconnects_at {
+            GapPolicy::Never => false,
+            GapPolicy::KnownLoss => is_loss_likely,
+            GapPolicy::AnyGap => true,
+        };
+        let affected = if disconnects { self.disconnect_all() } else { self.subscriber_count() };
         if affected > 0 {
             self.meters.message_gaps.increment();
             self.meters.messages_missed.add(missed);
@@ -417,9 +433,15 @@ mod tests {
         registry.deliver(&Message { kind: ChannelKind::Plain, channel, payload })
     }
 
+    fn registry() -> Arc<Registry> {
+        let databases = Arc::new(crate::databases::Databases::new(&[], None));
+        let channels = EventChannels { databases, prefixes: Vec::new() };
+        Registry::new(Arc::default(), Arc::default(), GapPolicy::AnyGap, channels)
+    }
+
     #[test]
     fn shared_message_is_charged_once_and_released() {
-        let registry = Registry::new(Arc::default(), Arc::default(), true, EventChannels::default());
+        let registry = registry();
         let mailboxes: Vec<_> = (0..100).map(|id| subscribed(&registry, id, Topic::Pattern, "c*")).collect();
         assert_eq!(deliver(&registry, "c", limits::VALUE_MAX), 100);
         assert!(registry.queued.get() < 2 * limits::VALUE_MAX);
@@ -432,7 +454,7 @@ mod tests {
 
     #[test]
     fn node_limit_evicts_largest_backlog() {
-        let registry = Registry::new(Arc::default(), Arc::default(), true, EventChannels::default());
+        let registry = registry();
         let size = limits::PUBSUB_SUBSCRIBER_BYTES / 2;
         let count = (limits::PUBSUB_QUEUED_BYTES / size) as u64;
         let mailboxes: Vec<_> =
@@ -458,7 +480,7 @@ mod tests {
 
     #[test]
     fn pattern_limit_counts_distinct_wildcard_bytes() {
-        let registry = Registry::new(Arc::default(), Arc::default(), true, EventChannels::default());
+        let registry = registry();
         let costly = |prefix: &str| format!("{prefix}{}", "?".repeat(limits::PUBSUB_PATTERN_BYTES / 2));
         let mailbox = subscribed(&registry, 1, Topic::Pattern, &costly("a"));
         subscribed(&registry, 2, Topic::Pattern, &costly("a"));

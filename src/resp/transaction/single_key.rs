@@ -10,11 +10,11 @@ use dynamomini_commands::script;
 use dynamomini_common::limits;
 use dynamomini_transport::{Identity, Permission};
 
+use crate::limitation;
 use crate::server::TransactionMode;
 use crate::session::ClientSession;
 use crate::transaction::watch;
 use crate::transaction::watch::Watched;
-use crate::{databases, limitation};
 
 /// The number of a script's declared keys that are considered as the key of its transaction.
 const CANDIDATES_MAX: usize = 16;
@@ -59,7 +59,7 @@ impl SingleKey {
         let server = &session.server;
         if matches!(command.run, Run::Immediate(SessionCommand::Select)) {
             // An invalid `SELECT` fails when it runs, and leaves the database as it is.
-            self.selected = databases::parse_number(&args[1], &server.settings.databases).unwrap_or(self.selected);
+            self.selected = server.databases.parse_number(&args[1]).unwrap_or(self.selected);
         }
         let is_script = command.is_script();
         let keys = || command.keys_of(args).filter(|key| !is_script || script::is_usable_key(key));

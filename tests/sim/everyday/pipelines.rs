@@ -162,7 +162,7 @@ fn all_commands_need_a_majority() {
             if has_majority {
                 assert_eq!(replies, r#"OK OK "2""#);
             } else {
-                assert_eq!(replies.matches("quorum not met").count(), 3, "{replies}");
+                assert_eq!(replies, "-UNAVAILABLE -UNAVAILABLE -UNAVAILABLE");
                 keys_without_majority += 1;
             }
         }

@@ -10,7 +10,6 @@ use dynamomini::resp::{Settings, TransactionMode};
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Setup, second_namespace};
-use crate::listeners::COMMAND_TIMEOUT;
 use crate::network::Conditions;
 use crate::replicas::tombstone_counts;
 use crate::resp_client::{Connection, Reply};
@@ -30,7 +29,7 @@ fn three_nodes() -> Setup {
 }
 
 fn per_key() -> Settings {
-    Settings { timeout: COMMAND_TIMEOUT, transactions: TransactionMode::PerKey, ..Settings::default() }
+    Settings { transactions: TransactionMode::PerKey, ..crate::listeners::settings() }
 }
 
 /// Sends commands that are separated by semicolons as one pipeline, and returns the last reply.

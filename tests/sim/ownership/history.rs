@@ -193,10 +193,22 @@ impl History {
     }
 
     /// Reads random keys until the load is stopped.
-    pub(crate) async fn reader(&self, client: &Client, mut rng: StdRng, keys: Range<usize>, pause_ms: Range<u64>) {
+    pub(crate) async fn reader(&self, client: &Client, rng: StdRng, keys: Range<usize>, pause_ms: Range<u64>) {
+        self.reader_with(client, GetOptions::default(), rng, keys, pause_ms).await;
+    }
+
+    /// Like [`Self::reader`], with options for its reads.
+    pub(crate) async fn reader_with(
+        &self,
+        client: &Client,
+        options: GetOptions,
+        mut rng: StdRng,
+        keys: Range<usize>,
+        pause_ms: Range<u64>,
+    ) {
         while !self.stopped.get() {
             let (key, start) = (rng.random_range(keys.clone()), Instant::now());
-            while let Err(error) = self.read(client, "a reader", key, GetOptions::default()).await {
+            while let Err(error) = self.read(client, "a reader", key, options.clone()).await {
                 self.record_failure("get", key, start, &error);
                 if self.is_overdue(start) {
                     break;

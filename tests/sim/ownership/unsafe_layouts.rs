@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use dynamomini::client::GetOptions;
 use dynamomini::placement::layout::{Layout, Next, Placement, Role, Stage};
 use dynamomini::placement::view::ClusterView;
-use dynamomini::types::{Namespace, Partitions};
+use dynamomini::types::{Consistency, Namespace, Partitions};
 use dynamomini::wire::layout::LayoutRequest;
 use dynamomini::wire::rpc::Request;
 use tokio::time::sleep;
@@ -66,7 +67,10 @@ async fn violations_after(simulation: Simulation, founders: usize, layout: Layou
         sleep(Duration::from_secs(2)).await;
         history.stop();
     };
-    tokio::join!(stop, history.reader(&reader, simulation.rng("reader"), 0..KEYS, 5..20));
+    // During a change, a read at `quorum` also asks the old owners, so a wrong stage does not mislead it.
+    let level = if layout.next.is_some() { Consistency::One } else { Consistency::Quorum };
+    let options = GetOptions::default().r(level);
+    tokio::join!(stop, history.reader_with(&reader, options, simulation.rng("reader"), 0..KEYS, 5..20));
     history.violations()
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use dynamomini::common::knobs::Knob;
 use dynamomini::limits;
+use dynamomini::node::RedisMapping;
 use dynamomini::storage::Durability;
 use dynamomini::types::{ConflictPolicy, Consistency, Namespace, NamespacePolicy};
 use rand::RngExt;
@@ -72,6 +73,10 @@ pub(super) enum Feature {
     Backups,
     Namespaces,
     Renames,
+    /// Pipelined writes take effect in order, and a client relies on that.
+    OrderedWrites,
+    /// The cluster is founded with `redis-db0` as its Redis mapping, which every node must keep.
+    SeparateRedis,
     LargeValues,
     /// The large values are in an atomic namespace.
     AtomicValues,
@@ -132,7 +137,7 @@ pub(super) enum Feature {
 }
 
 /// Every feature, with the percentage of seeds that select it. Features that need much simulated time are rarer.
-const FEATURES: [(Feature, u32); 61] = [
+const FEATURES: [(Feature, u32); 63] = [
     (Feature::MoreNodes, 40),
     (Feature::Sites, 25),
     (Feature::LossyNetwork, 40),
@@ -166,6 +171,8 @@ const FEATURES: [(Feature, u32); 61] = [
     (Feature::Backups, 25),
     (Feature::Namespaces, 15),
     (Feature::Renames, 15),
+    (Feature::OrderedWrites, 25),
+    (Feature::SeparateRedis, 50),
     (Feature::LargeValues, 20),
     (Feature::AtomicValues, 50),
     (Feature::Collections, 25),
@@ -318,6 +325,8 @@ impl Plan {
             Feature::Locks,
             Feature::Lifetimes,
             Feature::Updates,
+            Feature::OrderedWrites,
+            Feature::SeparateRedis,
             Feature::Outage,
         ]);
         plan.faults.insert(Fault::Partition);
@@ -427,6 +436,10 @@ impl Plan {
         2 * (latency + jitter + distance) + queue_time
     }
 
+    pub(super) fn redis_mapping(&self) -> RedisMapping {
+        if self.has(Feature::SeparateRedis) { RedisMapping::Separate } else { RedisMapping::Shared }
+    }
+
     pub(super) fn setup(&self) -> Setup {
         let weak = [Durability::Off, Durability::Interval(Duration::from_millis(100))];
         let weak = *weak.choose(&mut self.rng("durability")).unwrap();
@@ -465,6 +478,8 @@ impl Plan {
             limits_memory: !self.has(Feature::RedisStorage),
             waits_for_unreadable_disk: true,
             is_cpu_bound: self.has(Feature::CpuBound),
+            redis_mapping: self.redis_mapping(),
+            orders_writes: self.has(Feature::OrderedWrites),
             disconnects_at_gap: self.has(Feature::StrictSubscribers),
             disconnects_in_outage: self.has(Feature::OutageDisconnects),
             sentinel_name: self.has(Feature::Sentinel).then_some("swarm"),

@@ -8,6 +8,7 @@ use std::time::Duration;
 use dynamomini::client::Client;
 use dynamomini::common::coverage::{self, Branch};
 use dynamomini::limits;
+use dynamomini::node::RedisMapping;
 use dynamomini::placement::layout::Change;
 use dynamomini::wire::layout::SafetyOverride;
 use futures_util::future::join_all;
@@ -80,7 +81,13 @@ pub(super) async fn run(plan: Plan, simulation: Simulation) -> Report {
     }
     let journal = Journal::new(simulation.clone());
     let workload = registers::workload(&plan);
-    let cluster = Cluster::start_with(simulation, plan.conditions(), plan.setup()).await;
+    let mut cluster = Cluster::start_with(simulation, plan.conditions(), plan.setup()).await;
+    // A node that joins or loses its disk must not fall back on its own choice.
+    cluster.set_redis_mapping(if plan.has(Feature::SeparateRedis) {
+        RedisMapping::Shared
+    } else {
+        RedisMapping::Separate
+    });
     let log_file = std::env::var_os("SIM_LOG").inspect(|_| cluster.network.enable_log());
     let (client, admin) = (cluster.client(CLIENT_HOSTS[0] - 100).await, cluster.client(ADMIN).await);
     let mut others = applications::select(&plan, &cluster, &client, &journal);
@@ -189,6 +196,12 @@ impl Run {
         let outcome = RoundResult { wall_ms: director.injector.wall_ms(&director.cluster), has_lost_data };
         for application in applications {
             application.verify(round, outcome).await?;
+        }
+        for node in director.cluster.running() {
+            let mapping = director.cluster.node(node).local().redis_mapping().get();
+            if mapping.is_some_and(|mapping| mapping != plan.redis_mapping()) {
+                return Err(Symptom::WrongResult.with(format!("n{node} has the Redis mapping {mapping:?}")));
+            }
         }
         director.inspect_healthy(round, &self.registers).await;
         Ok(())

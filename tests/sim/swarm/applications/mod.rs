@@ -15,6 +15,7 @@ mod lifetimes;
 mod locks;
 pub(super) mod logins;
 mod namespaces;
+mod pipelines;
 mod pubsub;
 mod queue;
 mod quotas;
@@ -74,7 +75,7 @@ pub(super) struct RoundResult {
 
 /// Returns the selected applications that only check their own results.
 pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client, journal: &Journal) -> Vec<Box<dyn Application>> {
-    let applications: [(Feature, Box<dyn Application>); 19] = [
+    let applications: [(Feature, Box<dyn Application>); 20] = [
         (Feature::Bystanders, Box::new(bystanders::Bystanders::new(plan, cluster, journal))),
         (Feature::Collections, Box::new(collections::Collections::new(plan, cluster, client))),
         (Feature::Carts, Box::new(carts::Carts::new(plan, cluster, client))),
@@ -85,6 +86,7 @@ pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client, journal: &
         (Feature::Backups, Box::new(backups::Backups::new(client))),
         (Feature::Namespaces, Box::new(namespaces::Namespaces::new(plan, client))),
         (Feature::Renames, Box::new(renames::Renames::new(plan, cluster))),
+        (Feature::OrderedWrites, Box::new(pipelines::Pipelines::new(plan, cluster))),
         (Feature::LargeValues, Box::new(large_values::LargeValues::new(plan, cluster, client))),
         (Feature::Quotas, Box::new(quotas::Quotas::new(plan, client, journal))),
         (Feature::Ledger, Box::new(ledger::Ledger::new(plan, cluster, client, journal))),

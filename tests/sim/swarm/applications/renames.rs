@@ -1,4 +1,5 @@
 //! One Redis client appends to a key while another renames it to a new name each time. No acknowledged append may be lost.
+//! The same holds for a key onto which a result is stored.
 
 use std::collections::BTreeSet;
 
@@ -17,6 +18,8 @@ pub(super) struct Renames {
     /// The number of steps so far. Step `n` appends `n`, and renames the source to `key(n)`.
     steps: usize,
     acknowledged: Vec<usize>,
+    /// The members that were added to the destination of the unions.
+    added: Vec<usize>,
 }
 
 /// Returns the destination of a step, or the source for zero.
@@ -26,7 +29,13 @@ fn key(step: usize) -> String {
 
 impl Renames {
     pub(super) fn new(plan: &Plan, cluster: &Cluster) -> Self {
-        Self { listeners: cluster.listeners.clone(), nodes: plan.nodes(), steps: 0, acknowledged: Vec::new() }
+        Self {
+            listeners: cluster.listeners.clone(),
+            nodes: plan.nodes(),
+            steps: 0,
+            acknowledged: Vec::new(),
+            added: Vec::new(),
+        }
     }
 }
 
@@ -44,6 +53,14 @@ impl Application for Renames {
                     call(&self.listeners, writer, &append).await
                 });
                 self.acknowledged.extend(matches!(appended, Some(Reply::Integer(_))).then_some(self.steps));
+
+                let store = format!("SUNIONSTORE {SHARED}:union {SHARED}:union {SHARED}:empty");
+                let add = format!("SADD {SHARED}:union {}", self.steps);
+                let (_, added) = tokio::join!(call(&self.listeners, renamer, &store), async {
+                    sleep(delay).await;
+                    call(&self.listeners, writer, &add).await
+                });
+                self.added.extend(matches!(added, Some(Reply::Integer(_))).then_some(self.steps));
             }
             Ok(())
         })
@@ -51,6 +68,15 @@ impl Application for Renames {
 
     fn verify<'a>(&'a mut self, round: &'a Round, _: RoundResult) -> Verdict<'a> {
         Box::pin(async move {
+            let read = async || match call(&self.listeners, 1, &format!("SMEMBERS {SHARED}:union")).await {
+                Some(Reply::Array(members)) => Ok(members),
+                failure => Err(failure),
+            };
+            let members = round.retry("read a union", read).await?;
+            for step in &self.added {
+                ensure(members.contains(&Reply::bulk(step.to_string())), || format!("a union has lost member {step}"))?;
+            }
+
             let mut found = BTreeSet::new();
             for step in 0..=self.steps {
                 let read = async || match call(&self.listeners, 1, &format!("GET {}", key(step))).await {

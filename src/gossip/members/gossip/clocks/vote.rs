@@ -225,7 +225,8 @@ mod tests {
 
     #[test]
     fn only_wrong_clocks_are_read_again() {
-        let readings = three_nodes(HOUR, 50);
+        let mut readings = three_nodes(HOUR, 0);
+        readings.record_peer(B, reading(50, 0), BOTH);
         assert_eq!(
             [readings.is_due(A, 999), readings.is_due(A, 1_000), readings.is_due(B, HOUR)],
             [false, true, false]
