@@ -135,6 +135,7 @@ class Cluster:
         if base_port is not None:
             arguments += ["--base-port", str(base_port)]
         arguments += ["--", "--set", f"redis.databases={','.join(NAMESPACES)}"]
+        arguments += ["--set", "redis.pipelines=concurrent", "--set", "redis.multi_key=per-key"]
         arguments += ["--set", f"storage.cache_mib={plan.value_cache_mib()}"]
         arguments += ["--set", f"storage.memory_limit_mib={plan.memory_limit_mib()}"]
         log = self.directory / "cluster.log"

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import redis
-from processes import dev_cluster, has_replicas, output, query, redis_server, wait_until
+from processes import SHARDED, dev_cluster, has_replicas, output, query, redis_server, wait_until
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 from table import Table
@@ -68,7 +68,7 @@ def sentinel_client(addresses: list[tuple[str, int]]) -> Callable[[], Any]:
 
 
 @contextlib.contextmanager
-def dynamomini(program: Path, directory: Path, is_atomic: bool) -> Iterator[System]:
+def dynamomini(program: Path, directory: Path, extra_settings: tuple[str, ...]) -> Iterator[System]:
     # Use the failure detection of a production node, which is slower than that of `dev`.
     settings = [
         "gossip.preset=lan",
@@ -76,9 +76,7 @@ def dynamomini(program: Path, directory: Path, is_atomic: bool) -> Iterator[Syst
         "timeouts.keepalive_ms=1000",
         f"redis.sentinel_name={SERVICE}",
     ]
-    with dev_cluster(
-        program, directory, 3, [*settings, f"namespaces.default.atomic={str(is_atomic).lower()}"]
-    ) as nodes:
+    with dev_cluster(program, directory, 3, [*settings, *extra_settings]) as nodes:
         ports = ", ".join(nodes[0][listener].split(":")[1] for listener in ("quic", "gossip"))
         connect = sentinel_client([("127.0.0.1", int(node["redis"].split(":")[1])) for node in nodes])
         yield System(connect, [nodes[0]["pid"]], [f"udp sport {{ {ports} }}", f"udp dport {{ {ports} }}"])
@@ -130,8 +128,8 @@ def redis_cluster(directory: Path) -> Iterator[System]:
 
 
 SYSTEMS: dict[str, Callable[[Path, Path], contextlib.AbstractContextManager[System]]] = {
-    "DynamoMini": lambda program, directory: dynamomini(program, directory, False),
-    "DynamoMini, atomic": lambda program, directory: dynamomini(program, directory, True),
+    "DynamoMini": lambda program, directory: dynamomini(program, directory, ()),
+    "DynamoMini, sharded": lambda program, directory: dynamomini(program, directory, SHARDED),
     "Redis Sentinel": lambda _, directory: redis_sentinel(directory),
     "Redis Cluster": lambda _, directory: redis_cluster(directory),
 }
@@ -183,7 +181,7 @@ def injected(system: System, fault: str) -> Iterator[None]:
 
 def run_case(program: Path, name: str, fault: str) -> dict[str, str]:
     with tempfile.TemporaryDirectory() as directory, SYSTEMS[name](program, Path(directory)) as system:
-        # The first write waits until the namespace is atomic.
+        # The first write waits until the namespace has a sequencer.
         wait_until("a write succeeds", lambda: write(system, WRITERS, time.monotonic() + 0.01).acknowledged)
         until = time.monotonic() + BEFORE_SECONDS + FAULT_SECONDS + AFTER_SECONDS[fault]
         with ThreadPoolExecutor(WRITERS) as pool:

@@ -14,7 +14,7 @@ from throughput import HOST, RUNS, Servers, cpu_seconds, started, systems
 
 PACKAGES = ["bullmq@6.9.0", "ioredis@6"]
 PACKAGE_DIRECTORY = TARGET / "benchmarks/node"
-COMPARED = ["DynamoMini, atomic", "Redis, synced"]
+COMPARED = ["DynamoMini", "Redis, synced"]
 # After this many jobs, BullMQ's stream of events has reached its limit of 10,000 entries, so the runs include its trimming.
 WARM_UP_JOBS = 4_000
 RUN_SECONDS = 5

@@ -14,6 +14,8 @@ TARGET = Path(os.environ.get("CARGO_TARGET_DIR", "target")).resolve()
 TIMEOUT_SECONDS = 300
 # The defaults of a deployed node. `dev` would choose larger packets, which suit only loopback, and a larger cache.
 DEPLOYED = ["net.mtu_max=1452", "storage.cache_mib=256"]
+# The settings of `--sharded`.
+SHARDED = ("redis.databases=default", "redis.pipelines=concurrent", "redis.multi_key=per-key")
 
 
 def output(*command: str | Path) -> str:

@@ -16,7 +16,7 @@ from dataclasses import astuple, dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from processes import dev_cluster, has_replicas, output, query, redis_server, wait_until
+from processes import SHARDED, dev_cluster, has_replicas, output, query, redis_server, wait_until
 from table import Table
 
 KEYS = 50_000
@@ -96,7 +96,7 @@ def redis(directory: Path, settings: tuple[str, ...] = ()) -> Iterator[Servers]:
 def systems(program: Path) -> dict[str, System]:
     return {
         "DynamoMini": partial(dynamomini, program),
-        "DynamoMini, atomic": partial(dynamomini, program, settings=("namespaces.default.atomic=true",)),
+        "DynamoMini, sharded": partial(dynamomini, program, settings=SHARDED),
         "DynamoMini, `redis` engine": partial(dynamomini, program, engine="redis"),
         "Redis, synced": partial(redis, settings=("appendonly yes", "appendfsync always")),
         "Redis, in memory": redis,
@@ -107,7 +107,7 @@ def systems(program: Path) -> dict[str, System]:
 def started(system: System) -> Iterator[Servers]:
     """Runs a system with an empty store, and enters the block once it has served a command."""
     with tempfile.TemporaryDirectory() as directory, system(Path(directory)) as servers:
-        # A command fails until the namespace is atomic.
+        # A command fails until the namespace has a sequencer.
         wait_until("a command succeeds", lambda: query(HOST, servers.port, "DEL", "absent").strip() == "0")
         yield servers
 
@@ -201,7 +201,7 @@ def requests(program: Path) -> Table:
 
 
 # The systems of the tables for pipelines and other commands.
-COMPARED = ["DynamoMini", "DynamoMini, atomic", "Redis, synced"]
+COMPARED = ["DynamoMini", "DynamoMini, sharded", "Redis, synced"]
 
 
 def pipelines(program: Path) -> Table:
@@ -290,5 +290,5 @@ def measure_rust_client(program: Path, nodes: int) -> Table:
 def cluster_sizes(program: Path) -> Table:
     table = labeled({"Nodes": "3"}, measure_rust_client(program, 3))
     table += labeled({"Nodes": "9"}, measure_rust_client(program, 9))
-    table += labeled({"Nodes": "9"}, measure_strings(partial(dynamomini, program, nodes=9), [GET, SET]))
+    table += labeled({"Nodes": "9"}, measure_strings(partial(dynamomini, program, settings=SHARDED, nodes=9), [GET, SET]))
     return by_operation(table)

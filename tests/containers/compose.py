@@ -89,7 +89,8 @@ with host():
     cli = create("cli")
     eventually("doctor finds no problems", lambda: is_healthy(cli, len(NODES)))
     cli.output(argv("cli"))
-    cli.output([*Image.entrypoint, "set", "cart:7", "apples"])
+    for namespace in ["default", "redis-db0"]:
+        cli.output([*Image.entrypoint, "set", "cart:7", "apples", "--namespace", namespace])
 
     for node in nodes:
         check_private_keys(node, WORK / "volumes/authority" / f"{node.name}.key")

@@ -314,7 +314,8 @@ with host():
         check_private_keys(pod, WORK / "authority" / f"{pod.name}.key")
     check_network_policy(admin)
 
-    admin.output(["dynamomini", "set", "cart:7", "apples"])
+    for namespace in ["default", "redis-db0"]:
+        admin.output(["dynamomini", "set", "cart:7", "apples", "--namespace", namespace])
     tls = [WORK / "authority" / file for file in ["ca.crt", "admin.crt", "admin.key"]]
     assert (
         redis_get(pods["dynamomini-1"].address, PORTS["redis"], f"dynamomini-redis.{DOMAIN}", *tls, "cart:7")
