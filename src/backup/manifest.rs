@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::{Bucket, ClusterName, Namespace, NamespacePolicy, Partitions, Quota, RateLimit, Site};
-use dynamomini_placement::redis_databases::{RedisDatabases, RedisMapping};
+use dynamomini_placement::redis_databases::RedisDatabases;
+use dynamomini_placement::redis_mapping::RedisMapping;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::rpc::ScanCursor;
 use serde::{Deserialize, Serialize};

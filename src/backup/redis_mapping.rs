@@ -4,7 +4,8 @@ use anyhow::{Context as _, bail, ensure};
 use dynamomini_client::{Client, ScanOptions};
 use dynamomini_model::types::{Consistency, Namespace};
 use dynamomini_placement::catalog::CatalogChange;
-use dynamomini_placement::redis_databases::{self, RedisDatabases, RedisMapping};
+use dynamomini_placement::redis_databases::{self, RedisDatabases};
+use dynamomini_placement::redis_mapping::RedisMapping;
 
 use crate::{BackupMetadata, namespaces};
 

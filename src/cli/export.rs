@@ -189,7 +189,7 @@ fn select_databases(
 
 #[cfg(test)]
 mod tests {
-    use dynamomini_placement::redis_databases::RedisMapping;
+    use dynamomini_placement::redis_mapping::RedisMapping;
 
     use super::*;
 

@@ -57,7 +57,7 @@ impl OmittedScripts {
     }
 
     /// Encodes an envelope that contains the commands from which the scripts were selected.
-    pub(crate) fn encode(&self, envelope: &impl Serialize) -> Bytes {
+    pub fn encode(&self, envelope: &impl Serialize) -> Bytes {
         if self.ids.is_empty() {
             return blob::encode(envelope).0;
         }
@@ -203,7 +203,7 @@ mod tests {
 
     fn encode(commands: &[Vec<Blob>], omitted: &OmittedScripts) -> Bytes {
         let transaction = ScriptedTransaction { key: None, channels: Vec::new(), commands: commands.to_vec() };
-        envelope::encode_scripted(CALLER, &transaction, omitted)
+        omitted.encode(&envelope::scripted(CALLER, &transaction))
     }
 
     #[test]

@@ -24,7 +24,6 @@ use dynamomini_wire::script::ScriptId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::abbreviation::OmittedScripts;
 use crate::args::Args;
 use crate::limits;
 use crate::lua::Abort;
@@ -255,17 +254,17 @@ pub fn decode_series_reply(encoded: &Bytes) -> Result<Vec<SeriesOutput>, Command
     Ok(outputs)
 }
 
-/// Encodes a transaction with scripts.
-pub fn encode_scripted(caller: Caller, transaction: &ScriptedTransaction, omitted: &OmittedScripts) -> Bytes {
-    omitted.encode(&(Header::Scripted(caller), transaction))
+/// Returns the envelope of a transaction with scripts, for [`OmittedScripts::encode`](crate::abbreviation::OmittedScripts::encode).
+pub fn scripted(caller: Caller, transaction: &ScriptedTransaction) -> impl Serialize {
+    (Header::Scripted(caller), transaction)
 }
 
-/// Encodes a message for the sequencer of an atomic namespace.
-pub fn encode_atomic(message: &impl Serialize, is_expensive: bool, omitted: &OmittedScripts) -> Bytes {
-    omitted.encode(&(Header::Atomic { is_expensive }, message))
+/// Like [`scripted`], for a message to the sequencer of an atomic namespace.
+pub fn atomic(message: &impl Serialize, is_expensive: bool) -> impl Serialize {
+    (Header::Atomic { is_expensive }, message)
 }
 
-/// Decodes the result of [`encode_atomic`].
+/// Decodes the message in an [`atomic`] envelope.
 pub(crate) fn decode_atomic<T: DeserializeOwned>(encoded: &Bytes) -> Option<T> {
     let (Header::Atomic { .. }, message) = blob::decode(encoded).ok()? else { return None };
     Some(message)

@@ -22,6 +22,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
+use crate::abbreviation::OmittedScripts;
 use crate::access::Access;
 use crate::command::{Flag, KeyAccess, Run};
 use crate::envelope::{ScriptedReply, TransactionReply};
@@ -196,7 +197,7 @@ fn run_as(map: &Arc<Map>, access: Access, lines: &str) -> String {
     *map.exempt_writes.lock() = 0;
     let seed = StdRng::seed_from_u64(*map.transactions.lock()).random();
     let encoded = interpreter().transact(TransactionInputs {
-        commands: &envelope::encode_atomic(&Message { resp3: false, access, body }, false, &Default::default()),
+        commands: &OmittedScripts::default().encode(&envelope::atomic(&Message { resp3: false, access, body }, false)),
         store: map.clone(),
         now_ms: NOW_MS,
         ttl_start_ms: NOW_MS,

@@ -65,7 +65,7 @@ use dynamomini_model::types::{ClusterName, Namespace, NodeName};
 use dynamomini_ownership::{JoinRole, Ownership, Rebalancer};
 use dynamomini_placement::catalog::Catalog;
 use dynamomini_placement::layout::Layout;
-pub use dynamomini_placement::redis_databases::RedisMapping;
+pub use dynamomini_placement::redis_mapping::RedisMapping;
 use dynamomini_placement::view::{ClusterView, ViewError};
 pub use dynamomini_repair::recovery::{ClusterMapping, Founding};
 use dynamomini_repair::{Repairer, recovery};

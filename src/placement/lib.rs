@@ -14,6 +14,7 @@ pub mod limits;
 pub mod plan;
 pub mod quorum;
 pub mod redis_databases;
+pub mod redis_mapping;
 pub mod ring;
 pub mod site_copies;
 pub mod view;

@@ -4,32 +4,8 @@ use dynamomini_model::types::Namespace;
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::{CatalogChange, NamespaceSettings};
+use crate::redis_mapping::RedisMapping;
 use crate::view::ClusterView;
-
-/// A cluster's choice of the namespace for Redis database 0. The setting `redis.databases` takes precedence over it.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum RedisMapping {
-    /// Database 0 is `default`, so both protocols share their keys. Every cluster up to release 0.5.0 has this mapping.
-    #[default]
-    Shared,
-    /// Database 0 is `redis-db0`.
-    Separate,
-}
-
-impl RedisMapping {
-    /// Returns the mapping in which database 0 is this namespace, if there is one.
-    pub fn of(namespace: &Namespace) -> Option<Self> {
-        [Self::Shared, Self::Separate].into_iter().find(|mapping| mapping.namespace() == *namespace)
-    }
-
-    /// Returns the namespace of database 0.
-    pub fn namespace(self) -> Namespace {
-        match self {
-            Self::Shared => Namespace::default(),
-            Self::Separate => Namespace::of_redis_database(0),
-        }
-    }
-}
 
 /// The namespace of every Redis database.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

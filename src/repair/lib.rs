@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use dynamomini_common::env::Env;
 use dynamomini_handles::NodeHandles;
-use dynamomini_placement::redis_databases::RedisMapping;
+use dynamomini_placement::redis_mapping::RedisMapping;
 use dynamomini_placement::view::ClusterView;
 use dynamomini_replica::locator::Owners;
 use dynamomini_wire::sync::TreeId;

@@ -9,7 +9,7 @@ use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::{Bucket, Epoch, NodeId, PartitionId};
 use dynamomini_model::version::Stamp;
-use dynamomini_placement::redis_databases::RedisMapping;
+use dynamomini_placement::redis_mapping::RedisMapping;
 use dynamomini_storage::StorageKey;
 use dynamomini_wire::recovery::Checkpoint;
 use serde::de::DeserializeOwned;

@@ -108,7 +108,7 @@ pub(super) async fn prepare(
         _ => OmittedScripts::default(),
     };
     let message = Message { resp3: scope.state.resp3, access, body };
-    let encode = || envelope::encode_atomic(&message, is_expensive, &omitted);
+    let encode = || omitted.encode(&envelope::atomic(&message, is_expensive));
     if omitted.included_bytes == 0 {
         return Ok(encode());
     }

@@ -9,7 +9,8 @@ use dynamomini_commands::args::integer;
 use dynamomini_commands::reply::CommandError;
 use dynamomini_model::types::Namespace;
 use dynamomini_node::ClusterMapping;
-use dynamomini_placement::redis_databases::{RedisDatabases, RedisMapping};
+use dynamomini_placement::redis_databases::RedisDatabases;
+use dynamomini_placement::redis_mapping::RedisMapping;
 
 use crate::limits;
 

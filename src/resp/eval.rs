@@ -217,7 +217,7 @@ async fn submit(
     let omitted = OmittedScripts::of(&transaction.commands, &*scope.server.scripts);
     let mut memory = scope.budget.reservation();
     memory.set(omitted.included_bytes)?;
-    let encode = |caller| Ok(envelope::encode_scripted(caller, &transaction, &omitted));
+    let encode = |caller| Ok(omitted.encode(&envelope::scripted(caller, &transaction)));
 
     let encoded = match key {
         Some(key) => scope.execute(key, watch, encode).await?,

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use dynamomini_model::types::{Copies, PartitionId};
 use dynamomini_model::version::{Dot, Siblings, Stamp};
-use dynamomini_placement::redis_databases::RedisMapping;
+use dynamomini_placement::redis_mapping::RedisMapping;
 use serde::{Deserialize, Serialize};
 
 use crate::blob::Blob;

@@ -13,7 +13,7 @@ use crate::catalog::settings::NamespaceSettings;
 use crate::catalog::{Catalog, NamespaceEntry, Proposal};
 use crate::cluster_info::ClusterInfo;
 use crate::layout::Layout;
-use crate::redis_databases::RedisMapping;
+use crate::redis_mapping::RedisMapping;
 use crate::site_copies::SiteCopies;
 use crate::{anchor, limits};
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster_info::ClusterInfo;
 use crate::layout::{Change, Layout};
 use crate::limits;
-use crate::redis_databases::RedisMapping;
+use crate::redis_mapping::RedisMapping;
 
 /// The choices of an operator. Each risk names the state that it applies to, so it ends with that state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

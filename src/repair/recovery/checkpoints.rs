@@ -12,7 +12,7 @@ use dynamomini_common::env::{pause, track};
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::{Epoch, NodeId};
-use dynamomini_placement::redis_databases::RedisMapping;
+use dynamomini_placement::redis_mapping::RedisMapping;
 use dynamomini_replica::read_gate::{GateSnapshot, ReadScope, RecoveryPhase};
 use dynamomini_replica::storage_error;
 use dynamomini_replica::system::OwnCheckpoint;

@@ -44,7 +44,7 @@ pub use checkpoints::{looks_intact, mark_absent, postpone_collection, send_final
 use dynamomini_common::log_limiter::LogLimiter;
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::types::NodeId;
-use dynamomini_placement::redis_databases::RedisMapping;
+use dynamomini_placement::redis_mapping::RedisMapping;
 pub use handover_lease::{LeaseReply, request_handover_lease};
 use parking_lot::Mutex;
 pub use redis_mapping::ClusterMapping;

@@ -7,7 +7,7 @@
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use dynamomini_model::types::Namespace;
-use dynamomini_placement::redis_databases::RedisMapping;
+use dynamomini_placement::redis_mapping::RedisMapping;
 use dynamomini_placement::view::ClusterView;
 use tokio::sync::SetOnce;
 
