@@ -165,16 +165,17 @@ fn subscribers_stay_connected_when_another_node_fails() {
             assert_eq!(call(&mut cluster.listeners.connection(3), "PUBLISH a lost").await, "0");
         }
         sleep(3 * limits::PUBSUB_RETENTION).await;
-        assert_eq!((meters.message_gaps.get(), meters.messages_missed.get()), (1, 0));
+        // The node reports first that n3 is silent, and then that it keeps running.
+        assert_eq!((meters.message_gaps.get(), meters.messages_missed.get()), (2, 0));
         cluster.partition(&[1], &[3], false);
         assert_eq!(next(&mut subscriber).await, "nothing");
-        assert_eq!((meters.message_gaps.get(), meters.messages_missed.get()), (2, 3));
+        assert_eq!((meters.message_gaps.get(), meters.messages_missed.get()), (3, 3));
 
         cluster.crash(3);
         assert_eq!(next(&mut subscriber).await, "nothing");
         assert_eq!(call(&mut cluster.listeners.connection(2), "PUBLISH a next").await, "1");
         assert_eq!(next(&mut subscriber).await, "[message a next]");
-        assert_eq!(meters.message_gaps.get(), 3);
+        assert_eq!(meters.message_gaps.get(), 4);
     });
 }
 

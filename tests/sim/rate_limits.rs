@@ -14,6 +14,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster::{Cluster, Setup, address, second_namespace};
+use crate::listeners;
 use crate::network::Conditions;
 use crate::resp_client::Reply;
 use crate::world::{Simulation, simulate};
@@ -185,7 +186,7 @@ fn redis_commands_are_admitted_or_rejected_as_a_whole() {
         let rate_limits = for_clients("default=10", "reader=10KiB");
         let cluster = start(simulation, Setup { nodes: 3, rate_limits, ..Setup::default() }).await;
         let users = "default nopass *:*\nreader nopass *:*\nother nopass *:*".parse().unwrap();
-        cluster.configure_listener(1, Settings { users: Some(users), ..Settings::default() });
+        cluster.configure_listener(1, Settings { users: Some(users), ..listeners::settings() });
         let [mut client, mut reader, mut other] = [(); 3].map(|()| cluster.listeners.connection(1));
         assert_eq!(reader.call("AUTH reader x").await, Reply::ok());
         assert_eq!(other.call("AUTH other x").await, Reply::ok());

@@ -184,7 +184,8 @@ fn cluster_clients_find_one_master() {
         eventually("another node is the master", async || roles(&cluster, 3).await == "master slave").await;
 
         // This library would reject the commands on several keys if it found a cluster.
-        let exchanges = [("CLIENT SETINFO LIB-NAME rueidis", "OK"), ("CLUSTER SLOTS", "ERR This instance has cluster")];
+        let exchanges =
+            [("CLIENT SETINFO LIB-NAME rueidis", "OK"), ("CLUSTER SLOTS", "-ERR This instance has cluster")];
         expect(&mut cluster.listeners.connection(2), &exchanges).await;
     });
 }
@@ -213,13 +214,6 @@ async fn is_disconnected_by_cut(cluster: &Cluster, seconds: i64, heals: bool) ->
 #[test]
 fn subscriber_gets_all_messages_or_is_disconnected() {
     with_cluster(founded_with(RedisMapping::Separate), async |mut cluster| {
-        assert!(!is_disconnected_by_cut(&cluster, 3, true).await);
-        assert!(is_disconnected_by_cut(&cluster, 22, true).await);
-        wait_until_connected(&cluster).await;
-        assert!(is_disconnected_by_cut(&cluster, 3, false).await);
-        cluster.partition(&[1], &[2], false);
-        wait_until_connected(&cluster).await;
-
         let mut subscriber = cluster.listeners.connection(2);
         subscriber.call("SUBSCRIBE other").await;
         sleep(Duration::from_secs(5)).await;
@@ -229,6 +223,11 @@ fn subscriber_gets_all_messages_or_is_disconnected() {
         wait_until_connected(&cluster).await;
         sleep(Duration::from_secs(5)).await;
         assert!(!subscriber.is_closed(), "the crash of an idle node has disconnected a subscriber");
+
+        assert!(!is_disconnected_by_cut(&cluster, 3, true).await);
+        assert!(is_disconnected_by_cut(&cluster, 22, true).await);
+        wait_until_connected(&cluster).await;
+        assert!(is_disconnected_by_cut(&cluster, 3, false).await);
     });
 }
 

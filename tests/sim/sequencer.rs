@@ -6,6 +6,7 @@ use std::time::Duration;
 use dynamomini::common::coverage::{self, Branch};
 use dynamomini::common::knobs::Knob;
 use dynamomini::model::version::Ballot;
+use dynamomini::resp::Settings;
 use dynamomini::storage::{DiskFaults, Durability};
 use dynamomini::types::{Consistency, Namespace, NamespacePolicy};
 use dynamomini::wire::atomic::{Bundle, Relay, Transaction};
@@ -16,11 +17,11 @@ use futures_util::future::{join, join_all, join3};
 use rand::RngExt;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster;
 use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
 use crate::resp_client::Reply;
 use crate::world::{Simulation, for_each_seed, seeds, simulate};
+use crate::{cluster, listeners};
 
 /// The round trip that stands for the loopback interface.
 const LOOPBACK: Duration = Duration::from_micros(200);
@@ -245,6 +246,8 @@ fn slow_disks_at_all_owners_do_not_change_the_sequencer() {
         let slow = Some((Duration::from_millis(260), Duration::from_millis(320)));
         for node in cluster.running() {
             cluster.host(node).disk.set_faults(DiskFaults { slow, ..DiskFaults::default() });
+            // A command waits for six syncs, and for a seventh during anti-entropy, which exceeds the usual timeout.
+            cluster.configure_listener(node, Settings { timeout: Duration::from_secs(3), ..listeners::settings() });
         }
         let terms = terms_at(&cluster, &others).await;
         increment(&cluster, &cluster.running(), Duration::from_secs(30)).await;

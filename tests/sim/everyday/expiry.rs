@@ -85,7 +85,7 @@ fn native_reads_decide_expiry() {
 
 /// Redis clients see only the newer of two siblings, which is the one that has expired.
 #[test]
-fn delete_decides_expiry_of_newest_sibling() {
+fn delete_removes_live_sibling_of_expired_value() {
     simulate(1, 0.0, |simulation| async move {
         let mut cluster = start(simulation, three_nodes()).await;
         let client = cluster.pinned(1, 2).await;
@@ -94,7 +94,7 @@ fn delete_decides_expiry_of_newest_sibling() {
         sleep(millis(100)).await;
 
         cluster.skew_all(SKEW_MS).await;
-        assert_eq!(call(&cluster, 1, "DEL key").await, Reply::Integer(0));
+        assert_eq!(call(&cluster, 1, "DEL key").await, Reply::Integer(1));
         assert_gone(&mut cluster, "key", "DEL").await;
     });
 }
