@@ -72,12 +72,12 @@ impl Handler for Serve {
                 let peer = incoming.peer.clone();
                 let admission = self.admission(&caller).clone();
                 self.coordinate(caller, traced, scope, move |reply, stages| {
-                    let reply = admitted.end(peer.label(), reply, stages);
+                    let mut reply = admitted.end(peer.label(), reply, stages);
                     let size = estimated_size(&reply);
                     if size > UNRESERVED_REPLY_MAX || is_large_command_reply(&reply) {
                         return responder.send(encode_within_memory(reply, &peer, &admission));
                     }
-                    responder.send_with(size, |frame| reply.append_to(frame));
+                    send_in_lane(responder, &mut reply, size, &peer);
                 });
             }
             (_, decoded) => {
@@ -769,11 +769,7 @@ impl Serve {
         if size > UNRESERVED_REPLY_MAX || !matches!(reply, Reply::Votes(_) | Reply::Replaced(_) | Reply::Fetch(_)) {
             return responder.send(self.encode(reply, incoming));
         }
-        let trailer = fields::trailer(&mut reply, incoming.peer.protocol());
-        responder.send_with(size, |frame| {
-            reply.append_to(frame);
-            frame.extend_from_slice(&trailer);
-        });
+        send_in_lane(responder, &mut reply, size, &incoming.peer);
     }
 
     /// Like [`encode_within_memory`], but also charges the large reply to a bundle.
@@ -812,6 +808,15 @@ fn timed<T: 'static>(stage: Stage, respond: impl Respond<T>) -> impl Respond<T> 
         scope.stages.record(stage, started.elapsed());
         respond(result, scope);
     }
+}
+
+/// Encodes a reply of about `size` bytes directly into its lane.
+fn send_in_lane(responder: Responder, reply: &mut Reply, size: usize, peer: &Peer) {
+    let trailer = fields::trailer(reply, peer.protocol());
+    responder.send_with(size, |frame| {
+        reply.append_to(frame);
+        frame.extend_from_slice(&trailer);
+    });
 }
 
 /// Encodes a reply. The large result of a read is replaced by an error if the node has no memory to queue it.
