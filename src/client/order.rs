@@ -110,8 +110,14 @@ impl<'a> NodeOrder<'a> {
         if let Some(owner) = self.first.take().or_else(|| self.next_owner()) {
             return Some(owner);
         }
-        if self.non_owners.is_none() {
-            self.non_owners = Some(self.non_owners());
+        match &mut self.non_owners {
+            None => self.non_owners = Some(self.non_owners()),
+            // A seed has failed. Connect to all others, so that a few more dead ones cannot hold up every attempt.
+            Some(seeds) if self.table.is_none() => {
+                seeds.iter().for_each(|seed| seed.link.start());
+                seeds.sort_by_key(|seed| seed.link.is_up());
+            }
+            Some(_) => {}
         }
         self.non_owners.as_mut().and_then(Vec::pop)
     }

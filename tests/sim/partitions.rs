@@ -102,6 +102,18 @@ fn reads_and_overwrites_fail_quickly_without_a_majority() {
 }
 
 #[test]
+fn client_connects_quickly_although_its_first_seeds_are_unreachable() {
+    with_cluster(five_nodes(), async |cluster| {
+        for node in LARGER {
+            cluster.network.set_both(address(101).ip(), address(node).ip(), |link| link.blocked = true);
+        }
+        let started = Instant::now();
+        cluster.client(1).await;
+        assert!(started.elapsed() < QUICKLY, "{:?}", started.elapsed());
+    });
+}
+
+#[test]
 fn cart_is_updated_on_both_sides() {
     with_cluster(five_nodes(), async |cluster| {
         let carts = |client: &Client| client.json::<OrMap<String, u32>>().mergeable();
