@@ -57,6 +57,11 @@ impl<'w> Exporter<'w> {
         Self { output, dump, buffer: Vec::new(), report: ExportReport::default() }
     }
 
+    /// Checks whether no key has been exported so far.
+    pub fn is_empty(&self) -> bool {
+        self.report.keys == 0
+    }
+
     /// Makes the following keys of a Redis dump belong to this database.
     pub fn select_database(&mut self, number: u64) {
         if let Some(dump) = &mut self.dump {

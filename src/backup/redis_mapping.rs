@@ -1,6 +1,7 @@
 //! Keeps the keys of a Redis database in that database when they are imported, exported or restored.
 
 use anyhow::{Context as _, bail, ensure};
+use bytes::Bytes;
 use dynamomini_client::{Client, ScanOptions};
 use dynamomini_model::types::{Consistency, Namespace};
 use dynamomini_placement::catalog::CatalogChange;
@@ -53,12 +54,18 @@ pub async fn required_mapping(client: &Client, metadata: &BackupMetadata) -> any
     let Some(mapping) = RedisMapping::of(&saved).filter(|_| !is_configured) else {
         bail!("{difference}; list {saved} first in redis.databases on all nodes");
     };
-    if client.view().policy(&current).is_some() {
-        let options = ScanOptions::default().keys_only(true).r(Consistency::Quorum);
-        let first_key = client.in_namespace(current.clone()).scan("", options).next().await?;
-        ensure!(first_key.is_none(), "{difference}; the restore can change that only while {current} has no keys");
-    }
+    let is_in_use = has_keys(client, &current, Bytes::new()).await?;
+    ensure!(!is_in_use, "{difference}; the restore can change that only while {current} has no keys");
     Ok(Some(mapping))
+}
+
+/// Checks whether a namespace exists, and has a key with this prefix.
+pub async fn has_keys(client: &Client, namespace: &Namespace, prefix: Bytes) -> anyhow::Result<bool> {
+    if client.view().policy(namespace).is_none() {
+        return Ok(false);
+    }
+    let options = ScanOptions::default().keys_only(true).r(Consistency::Quorum);
+    Ok(client.in_namespace(namespace.clone()).scan(prefix, options).next().await?.is_some())
 }
 
 /// Makes the cluster adopt a mapping.

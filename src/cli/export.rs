@@ -94,6 +94,9 @@ impl Args {
         let select = |databases, existing: &[Namespace]| {
             select_databases(databases, &listed, Some(&namespace).filter(|_| is_namespace_explicit), existing)
         };
+        // A user of Redis clients may not know that their keys are in another namespace than the default one. That
+        // namespace may be unreadable for this user, which must not fail the export.
+        let may_mean_redis = !has_all_databases && !is_namespace_explicit;
         let (databases, mut others) = if let Some(path) = backup {
             context.init_logging()?;
             warn_if_partial(&path);
@@ -114,6 +117,12 @@ impl Args {
                 } else {
                     reader.skip_namespace(namespace)?;
                 }
+            }
+            let first = reader.metadata.redis_databases().namespace(0);
+            if may_mean_redis && exporter.is_empty() && first != namespace && (path.is_dir() || path.is_file()) {
+                let options = ReadOptions { number: run, namespace: Some(&first), force };
+                let count = count_keys_in_backup(&path, options, &first, &prefix, context.env.wall_ms());
+                ensure!(!count.is_ok_and(|count| count > 0), keys_are_elsewhere(&namespace, &first));
             }
             if !context.output.is_json() || !reader.corruptions.is_empty() {
                 output::note(describe_sources(&reader).trim_end());
@@ -143,6 +152,14 @@ impl Args {
                     exporter.select_database(*number);
                     exporter.add_cluster(client, namespace, prefix.clone(), config.r, &on_progress).await?;
                 }
+                if may_mean_redis
+                    && exporter.is_empty()
+                    && let Ok(first) = redis_mapping::databases(client).await.map(|databases| databases.namespace(0))
+                    && first != namespace
+                {
+                    let has_keys = redis_mapping::has_keys(client, &first, prefix.clone()).await;
+                    ensure!(!has_keys.unwrap_or(false), keys_are_elsewhere(&namespace, &first));
+                }
                 Ok((databases, existing))
             });
             StatusLine::clear();
@@ -170,6 +187,28 @@ impl Args {
         });
         context.output.print(&value, |_| format!("{} exported to {}\n", output::count(keys, "key"), file.display()))
     }
+}
+
+/// Returns the number of keys that an export of a namespace would find in a backup.
+fn count_keys_in_backup(
+    path: &Path,
+    options: ReadOptions<'_>,
+    namespace: &Namespace,
+    prefix: &[u8],
+    now_ms: u64,
+) -> anyhow::Result<u64> {
+    let mut sink = std::io::sink();
+    let mut exporter = Exporter::new(&mut sink, ExportFormat::JsonLines);
+    exporter.add_backup(&mut BackupReader::open(path, options)?, namespace, prefix, now_ms)?;
+    Ok(exporter.finish()?.keys)
+}
+
+/// Returns the error for an export that has found no keys, although Redis database 0 has some.
+fn keys_are_elsewhere(exported: &Namespace, first: &Namespace) -> String {
+    format!(
+        "namespace {exported} has no keys to export, but Redis database 0 has some; choose with --namespace {first} or \
+         --namespace {exported}"
+    )
 }
 
 /// Returns the namespace of each database to export. `listed`, or else `first`, takes precedence over the cluster's
