@@ -24,6 +24,10 @@ use crate::{connection, limits};
 
 /// The delay after `accept` fails, for example because the process has run out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The interval at which a closed port checks whether its outage has ended.
+const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// The delay after the port could not be bound again.
+const BIND_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// An error from starting the Redis listener.
 #[derive(Debug, thiserror::Error)]
@@ -125,12 +129,20 @@ fn new_server(node: LocalClient, settings: Settings, port: u16, env: &Env) -> Ar
     Server::new(node, scripts, settings, port, env)
 }
 
-async fn accept(redis: RespListener, server: Arc<Server>) {
+async fn accept(mut redis: RespListener, server: Arc<Server>) {
     let env = server.env.clone();
     loop {
         let accepted = tokio::select! {
             biased;
             () = env.stopped() => return,
+            () = server.wait_for_full_outage() => {
+                redis = tokio::select! {
+                    biased;
+                    () = env.stopped() => return,
+                    reopened = close_during_outage(redis, &server) => reopened,
+                };
+                continue;
+            }
             accepted = redis.listener.accept() => accepted,
         };
 
@@ -151,6 +163,27 @@ async fn accept(redis: RespListener, server: Arc<Server>) {
                 tracing::debug!(%address, %error, "Redis connection closed with an error");
             }
         });
+    }
+}
+
+/// Refuses connections, as a crashed Redis does, until the node can serve a database again. Libraries such as ioredis fail
+/// their pending commands only if their attempts to connect fail, and would otherwise send them when the outage ends.
+async fn close_during_outage(redis: RespListener, server: &Server) -> RespListener {
+    let RespListener { listener, address, tls, bound_at } = redis;
+    drop(listener);
+    tracing::warn!(%address, "closing the Redis port, because most owners of every database are unreachable");
+    while server.has_full_outage() {
+        sleep(OUTAGE_CHECK_INTERVAL).await;
+    }
+    loop {
+        match TcpListener::bind(address).await {
+            Ok(listener) => {
+                tracing::info!(%address, "reopened the Redis port");
+                return RespListener { listener, address, tls, bound_at };
+            }
+            Err(error) => tracing::warn!(%address, %error, "failed to reopen the Redis port; will retry"),
+        }
+        sleep(BIND_RETRY_DELAY).await;
     }
 }
 

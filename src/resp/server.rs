@@ -14,7 +14,7 @@ use dynamomini_model::types::Namespace;
 use dynamomini_node::{DisconnectReason, LocalClient};
 use dynamomini_placement::redis_databases;
 use dynamomini_wire::error::ServeError;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, timeout_at};
 
 use crate::access::AccessControl;
@@ -149,6 +149,8 @@ pub(super) struct Server {
     handshake_warnings: LogLimiter,
     login_warnings: LogLimiter,
     disconnect_warnings: LogLimiter,
+    /// Signals that a connection was closed because of an outage.
+    error_withheld: Notify,
 }
 
 impl Server {
@@ -204,9 +206,10 @@ impl Server {
             handshake_warnings: LogLimiter::new(1, CLIENT_WARNING_INTERVAL),
             login_warnings: LogLimiter::new(1, CLIENT_WARNING_INTERVAL),
             disconnect_warnings: LogLimiter::new(1, CLIENT_WARNING_INTERVAL),
+            error_withheld: Notify::new(),
         });
 
-        env.job("redis_database", server.clone().create_first_database());
+        env.job("catalog", server.clone().create_first_database());
         if server.settings.mode == Mode::Cluster {
             let server = server.clone();
             env.job("redis_slots", async move { server.topology.track_changes(&server.local).await });
@@ -270,10 +273,30 @@ impl Server {
 
     /// Counts and logs that the node closes a connection instead of sending this error.
     pub(super) fn record_withheld_error(&self, address: SocketAddr, error: &CommandError) {
+        self.error_withheld.notify_one();
         let reason = DisconnectReason::Outage;
         self.local.redis_meters().disconnects(reason).increment();
         if let Some(suppressed) = self.disconnect_warnings.may_log() {
             tracing::warn!(%address, reason = reason.label(), error = %error.text, suppressed, "closing a Redis connection");
+        }
+    }
+
+    /// Checks whether every namespace that clients can reach is atomic, and lacks its majority.
+    pub(super) fn has_full_outage(&self) -> bool {
+        let view = self.local.view();
+        let is_down = |namespace: &Namespace| view.is_atomic(namespace) && self.local.lacks_quorum(namespace);
+        let routed = self.settings.prefixes.iter().map(|(_, namespace)| namespace);
+        let mut others = self.databases.all().iter().skip(1).chain(routed);
+        is_down(self.database(0)) && others.all(|namespace| view.policy(namespace).is_none() || is_down(namespace))
+    }
+
+    /// Waits until a connection is closed during a [full outage](Self::has_full_outage).
+    pub(super) async fn wait_for_full_outage(&self) {
+        loop {
+            self.error_withheld.notified().await;
+            if self.has_full_outage() {
+                return;
+            }
         }
     }
 

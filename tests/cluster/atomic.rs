@@ -123,7 +123,7 @@ async fn export_and_import_keep_paged_collections() {
     assert_eq!(cli(&cluster, "namespace create copy --atomic").await["atomic"], json!(true));
 
     let from_backup = format!(" --backup {dir}/backups");
-    for (file, source) in [("a.jsonl", ""), ("b.rdb", ""), ("c.jsonl", &from_backup[..])] {
+    for (file, source) in [("a.jsonl", ""), ("b.rdb", " --namespace default"), ("c.jsonl", &from_backup[..])] {
         assert_eq!(cli(&cluster, &format!("export {dir}/{file}{source}")).await["keys"], 3, "{file}");
         assert_eq!(run(client, "SELECT 1; FLUSHDB").await, "OK");
         cli(&cluster, &format!("import {dir}/{file} --namespace copy")).await;

@@ -173,7 +173,7 @@ async fn atomic_switch_cures_the_errors_that_name_it() {
                 let replies = redis.pipeline(&commands.split("; ").collect::<Vec<_>>()).await;
                 let error = replies.iter().find(|reply| reply.is_error()).map(Reply::to_string);
                 assert_eq!(error.is_none(), is_atomic, "{commands}: {replies:?}");
-                assert!(error.is_none_or(|error| error.contains("`init --atomic`")), "{commands}: {replies:?}");
+                assert!(error.is_none_or(|error| error.contains("--atomic true`")), "{commands}: {replies:?}");
             }
         }
 

@@ -43,6 +43,24 @@ fn script_command(cluster: &Cluster, interpreter: &str, script: &str) -> Command
     command
 }
 
+/// This tool rejects a cluster with one master, so it does not work in the default mode.
+#[tokio::test]
+async fn redis_benchmark_works_in_cluster_mode() {
+    if !has_redis() {
+        return;
+    }
+    let cluster = Cluster::start(&["--storage", "memory", "--", "--set=redis.mode=cluster"]).await;
+    eventually("the node announces three masters", async || {
+        let mut client = Connection::new(TcpStream::connect(cluster.field(0, "redis")).await.unwrap());
+        client.call("CLUSTER NODES").await.to_string().matches("master").count() == 3
+    })
+    .await;
+    let mut command = Command::new("redis-benchmark");
+    command.args(["-p", redis_port(&cluster, 0), "-t", "set,get", "-n", "500", "-c", "10", "--cluster", "-q"]);
+    let result = output(command).await;
+    assert!(result.status.success(), "{}", stderr(&result));
+}
+
 #[tokio::test]
 async fn third_party_clients_work() {
     // A scan visits every partition, which dominates the time of these scripts in a debug build.

@@ -1,5 +1,7 @@
 //! Redis clients of real clusters with the default settings, and the ways in which their data moves between clusters.
 
+use std::io::ErrorKind;
+
 use serde_json::json;
 use tokio::net::TcpStream;
 
@@ -25,6 +27,16 @@ async fn native_clients_reach_database_0_by_name() {
     assert_eq!(cli(&cluster, "namespace list").await["redis_database_0"], "redis-db0");
 
     cli(&cluster, "set --namespace redis-db0 shared 1").await;
+    let dir = cluster.dir().display().to_string();
+    cli(&cluster, &format!("backup create {dir}/backups")).await;
+    for source in [String::new(), format!(" --backup {dir}/backups")] {
+        let export = format!("export {dir}/all.jsonl{source}");
+        let (status, error) = try_cli(&cluster, &export).await;
+        assert!(status == Some(1) && error.to_string().contains("--namespace redis-db0"), "{error}");
+        assert_eq!(cli(&cluster, &format!("{export} --namespace redis-db0")).await["keys"], 1);
+        assert_eq!(cli(&cluster, &format!("{export} --prefix other")).await["keys"], 0);
+    }
+
     cli(&cluster, "set native 1").await;
     assert_eq!(call(&cluster, "KEYS *").await, Reply::Array(vec![Reply::bulk("shared")]));
 }
@@ -89,6 +101,26 @@ async fn shutdown_closes_the_connection_of_a_waiting_client() {
 }
 
 /// With one copy of the script for each call, the transaction would take more than the memory limit.
+#[tokio::test]
+async fn port_is_closed_during_an_outage() {
+    let mut cluster = Cluster::start_default(&["--", "--set=cluster.partitions=16"]).await;
+    assert_eq!(call(&cluster, "SET kept 1").await, Reply::ok());
+    for node in [1, 2] {
+        cluster.kill(node).await;
+    }
+    let address = cluster.field(0, "redis").to_owned();
+    let read = async || {
+        let mut client = Connection::new(TcpStream::connect(&address).await?);
+        client.send(&["GET kept"]).await?;
+        client.receive().await
+    };
+    let is_refused = async || read().await.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused);
+    eventually("the node refuses connections", is_refused).await;
+
+    cluster.launch(1);
+    eventually("the node serves again", async || read().await.is_ok_and(|reply| reply == Reply::bulk("1"))).await;
+}
+
 #[tokio::test]
 async fn transaction_holds_a_script_once() {
     const CALLS: usize = 3_000;

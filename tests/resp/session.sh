@@ -17,7 +17,7 @@ expect scan "$(cli --scan --pattern 'pipe:*' | wc -l)" 100
 # If INFO lacks a field, `redis-cli --stat` prints the smallest 64-bit integer (-9223...) for that field.
 stat=$(stdbuf -oL redis-cli -p "$port" --stat -i 0.1 | head -3 || true)
 [[ $stat =~ [0-9]M\ +[0-9]+\ +0\  && $stat != *-9223* ]] || expect stat "$stat" 'memory and client counts'
-for options in '-P 1' '-P 16' '--cluster'; do
+for options in '-P 1' '-P 16'; do
     # shellcheck disable=SC2086 # the options must be split
     redis-benchmark -p "$port" -t set,get -n 500 -c 10 -r 1000 $options -q >/dev/null
 done

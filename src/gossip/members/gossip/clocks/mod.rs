@@ -19,8 +19,8 @@ use crate::members::gossip::Gossip;
 use crate::members::gossip::clocks::vote::{RECHECK_MS, Reading, Readings};
 use crate::members::peers::{CallOptions, unexpected};
 
-/// The name of the job that reads the clocks.
-pub(super) const JOB: &str = "clocks";
+/// The job to which the readings belong.
+pub(super) const JOB: &str = "upkeep";
 /// Timeout for a reading.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time after a failed reading in which the same clock is not read again.
