@@ -15,8 +15,9 @@ use crate::resp_client::Reply;
 
 const LARGER: [usize; 3] = [1, 2, 3];
 const SMALLER: [usize; 2] = [4, 5];
-/// The time within which a hopeless request must fail. The client's timeout is 5 s.
-const QUICKLY: Duration = Duration::from_secs(1);
+/// The time within which a hopeless request must fail. The client's timeout is 5 s, and it may first spend 300 ms on
+/// each owner that it has not tried yet.
+const QUICKLY: Duration = Duration::from_millis(1_500);
 
 fn five_nodes() -> Setup {
     Setup { nodes: 5, ..Setup::default() }

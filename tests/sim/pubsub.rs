@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use dynamomini::limits;
-use dynamomini::resp::{Mode, Settings};
+use dynamomini::resp::{GapPolicy, Mode, Settings};
 use dynamomini::storage::Durability;
 use dynamomini::types::Namespace;
 use tokio::time::{Instant, sleep, timeout};
@@ -28,7 +28,7 @@ async fn start(simulation: Simulation, nodes: usize) -> Cluster {
 /// Starts three nodes, of which n1 disconnects its subscribers when they may have missed a message.
 async fn start_strict(simulation: Simulation) -> Cluster {
     let cluster = start(simulation, 3).await;
-    cluster.configure_listener(1, Settings { disconnects_at: dynamomini::resp::GapPolicy::AnyGap, ..settings() });
+    cluster.configure_listener(1, Settings { disconnects_at: GapPolicy::AnyGap, ..settings() });
     cluster
 }
 
@@ -153,9 +153,10 @@ fn lost_last_message_disconnects() {
 }
 
 #[test]
-fn subscribers_stay_connected_when_another_node_fails() {
+fn subscribers_stay_connected_if_gaps_are_only_counted() {
     simulate(1, 0.0, |simulation| async move {
         let mut cluster = start(simulation, 3).await;
+        cluster.configure_listener(1, Settings { disconnects_at: GapPolicy::Never, ..settings() });
         let mut subscriber = subscriber(&cluster, 1, "SUBSCRIBE a").await;
         let meters = cluster.listeners.meters(1);
 

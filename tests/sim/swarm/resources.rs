@@ -128,7 +128,8 @@ async fn excess_tasks(cluster: &Cluster, node: usize, idle_since: Instant) -> Ve
         (&["clear_flushed"], namespaces),
         // A node that joins has two seeds.
         (&["seek"], 2.0),
-        // Three jobs share this name.
+        // Several jobs share each of these names.
+        (&["upkeep"], 2.0),
         (&["absence"], 3.0),
     ];
     let mut excesses = Vec::new();
