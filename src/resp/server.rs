@@ -149,8 +149,8 @@ pub(super) struct Server {
     handshake_warnings: LogLimiter,
     login_warnings: LogLimiter,
     disconnect_warnings: LogLimiter,
-    /// Signals that a connection was closed because of an outage.
-    error_withheld: Notify,
+    /// Signals that the node closes a connection.
+    disconnecting: Notify,
 }
 
 impl Server {
@@ -206,7 +206,7 @@ impl Server {
             handshake_warnings: LogLimiter::new(1, CLIENT_WARNING_INTERVAL),
             login_warnings: LogLimiter::new(1, CLIENT_WARNING_INTERVAL),
             disconnect_warnings: LogLimiter::new(1, CLIENT_WARNING_INTERVAL),
-            error_withheld: Notify::new(),
+            disconnecting: Notify::new(),
         });
 
         env.job("catalog", server.clone().create_first_database());
@@ -265,6 +265,7 @@ impl Server {
 
     /// Counts and logs that the node closes the connection of an authenticated client.
     pub(super) fn record_disconnect(&self, address: SocketAddr, reason: DisconnectReason) {
+        self.disconnecting.notify_one();
         self.local.redis_meters().disconnects(reason).increment();
         if let Some(suppressed) = self.disconnect_warnings.may_log() {
             tracing::warn!(%address, reason = reason.label(), suppressed, "closing a Redis connection");
@@ -273,7 +274,7 @@ impl Server {
 
     /// Counts and logs that the node closes a connection instead of sending this error.
     pub(super) fn record_withheld_error(&self, address: SocketAddr, error: &CommandError) {
-        self.error_withheld.notify_one();
+        self.disconnecting.notify_one();
         let reason = DisconnectReason::Outage;
         self.local.redis_meters().disconnects(reason).increment();
         if let Some(suppressed) = self.disconnect_warnings.may_log() {
@@ -290,10 +291,10 @@ impl Server {
         is_down(self.database(0)) && others.all(|namespace| view.policy(namespace).is_none() || is_down(namespace))
     }
 
-    /// Waits until a connection is closed during a [full outage](Self::has_full_outage).
+    /// Waits until the node closes a connection during a [full outage](Self::has_full_outage).
     pub(super) async fn wait_for_full_outage(&self) {
         loop {
-            self.error_withheld.notified().await;
+            self.disconnecting.notified().await;
             if self.has_full_outage() {
                 return;
             }
