@@ -87,8 +87,8 @@ pub(crate) async fn copy(scope: CommandScope, args: Args) -> CommandResult {
     }
 
     let is_atomic = |namespace| atomic_request::is_atomic(&scope.server, namespace);
-    if !scope.server.settings.splits_commands && !(is_atomic(scope.namespace(from)) && is_atomic(target.namespace(to)))
-    {
+    let are_both_atomic = is_atomic(scope.namespace(from)) && is_atomic(target.namespace(to));
+    if !scope.server.settings.splits_commands && !are_both_atomic {
         return Err(handlers::reject_split(&scope, &args[0]));
     }
 
@@ -184,15 +184,21 @@ pub(crate) async fn dbsize(scope: CommandScope, args: Args) -> CommandResult {
         return result;
     }
     let namespace = scope.namespace(&[]);
+    let must_be_exact =
+        scope.server.settings.mode != topology::Mode::Cluster && atomic_request::is_atomic(&scope.server, namespace);
+    let still_counting = || CommandError::prefixed("LOADING", "the owners are still counting the keys; try again");
     if !scope.server.is_unused(namespace) {
-        let request =
-            CountRequest { namespace: namespace.clone(), r: scope.state.r, exact_up_to: DBSIZE_SAMPLE as u64 };
+        let exact_up_to = if must_be_exact { u64::MAX } else { DBSIZE_SAMPLE as u64 };
+        let request = CountRequest { namespace: namespace.clone(), r: scope.state.r, exact_up_to };
         let principal = scope.principal()?;
         let count = scope.list(|deadline| scope.server.local.count(principal, request.clone(), deadline)).await?;
         let found = usize::try_from(count.keys).unwrap_or(usize::MAX);
         let slots = scope.server.scanned_slots().await;
         // If the time ran out with too small a sample, continue with a scan, whose pages have their own deadlines.
         if found >= SAMPLE_MIN || count.is_exact() && (slots.is_none() || found == 0) {
+            if must_be_exact && !count.is_exact() {
+                return Err(still_counting());
+            }
             let total = extrapolate(found, count.counted, count.partitions);
             return Ok(Reply::count(slots.map_or(total, |slots| share(total, &slots))));
         }
@@ -201,6 +207,9 @@ pub(crate) async fn dbsize(scope: CommandScope, args: Args) -> CommandResult {
     let (keys, next) = Pages::with_prefix(&scope, &[], None).read_to_bucket_boundary(DBSIZE_SAMPLE).await?;
     let buckets = scope.server.local.buckets();
     let scanned_buckets = next.unwrap_or(0);
+    if must_be_exact && scanned_buckets != 0 {
+        return Err(still_counting());
+    }
     let is_listed = key_filter(&scope).await;
     let found = keys.into_iter().filter(is_listed).count();
     Ok(Reply::count(if scanned_buckets == 0 { found } else { extrapolate(found, scanned_buckets, buckets) }))
