@@ -5,9 +5,11 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::{bail, ensure};
+use bytes::Bytes;
 use dynamomini_backup::export::{ExportFormat, ExportReport, Exporter};
 use dynamomini_backup::reader::{BackupReader, ReadOptions};
 use dynamomini_backup::{namespaces, redis_mapping};
+use dynamomini_client::Client;
 use dynamomini_common::escape::join;
 use dynamomini_model::types::Namespace;
 use dynamomini_placement::redis_databases::RedisDatabases;
@@ -118,11 +120,10 @@ impl Args {
                     reader.skip_namespace(namespace)?;
                 }
             }
-            let first = reader.metadata.redis_databases().namespace(0);
-            if may_mean_redis && exporter.is_empty() && first != namespace && (path.is_dir() || path.is_file()) {
-                let options = ReadOptions { number: run, namespace: Some(&first), force };
-                let count = count_keys_in_backup(&path, options, &first, &prefix, context.env.wall_ms());
-                ensure!(!count.is_ok_and(|count| count > 0), keys_are_elsewhere(&namespace, &first));
+            if may_mean_redis && exporter.is_empty() {
+                let first = reader.metadata.redis_databases().namespace(0);
+                let options = ReadOptions { number: run, namespace: None, force };
+                check_backup_has_no_redis_keys(context, (&path, options), [&namespace, &first], &prefix)?;
             }
             if !context.output.is_json() || !reader.corruptions.is_empty() {
                 output::note(describe_sources(&reader).trim_end());
@@ -152,13 +153,8 @@ impl Args {
                     exporter.select_database(*number);
                     exporter.add_cluster(client, namespace, prefix.clone(), config.r, &on_progress).await?;
                 }
-                if may_mean_redis
-                    && exporter.is_empty()
-                    && let Ok(first) = redis_mapping::databases(client).await.map(|databases| databases.namespace(0))
-                    && first != namespace
-                {
-                    let has_keys = redis_mapping::has_keys(client, &first, prefix.clone()).await;
-                    ensure!(!has_keys.unwrap_or(false), keys_are_elsewhere(&namespace, &first));
+                if may_mean_redis && exporter.is_empty() {
+                    check_cluster_has_no_redis_keys(client, &namespace, prefix.clone()).await?;
                 }
                 Ok((databases, existing))
             });
@@ -168,14 +164,11 @@ impl Args {
         others.retain(|other| !databases.values().any(|exported| exported == other));
 
         let ExportReport { keys, keys_with_dropped_siblings, is_cut_short } = exporter.finish()?;
-        if keys_with_dropped_siblings > 0 {
-            let affected = output::count(keys_with_dropped_siblings, "key");
-            output::note(&format!("exported only the latest sibling of {affected}"));
-        }
+        note_dropped_siblings(keys_with_dropped_siblings);
         if (only.is_none() || !is_namespace_explicit) && !others.is_empty() && !context.output.is_json() {
-            let exported = join(databases.values());
-            let flag = if only.is_none() { "--databases" } else { "--namespace" };
-            output::note(&format!("exported only namespace {exported}; use {flag} to export {}", join(&others)));
+            let exported =
+                if only.is_some() { format!("namespace {namespace}") } else { "the Redis databases".to_owned() };
+            output::note(&format!("exported only {exported}; use --namespace to export {}", join(&others)));
         }
         // Print no summary if the export went to standard output, because the summary would be mixed into the data.
         let Some(out_file) = out_file else { return Ok(()) };
@@ -189,18 +182,38 @@ impl Args {
     }
 }
 
-/// Returns the number of keys that an export of a namespace would find in a backup.
-fn count_keys_in_backup(
-    path: &Path,
-    options: ReadOptions<'_>,
-    namespace: &Namespace,
+fn note_dropped_siblings(keys: u64) {
+    if keys > 0 {
+        output::note(&format!("exported only the latest sibling of {}", output::count(keys, "key")));
+    }
+}
+
+/// Fails if Redis database 0 is not the exported namespace, and has keys with the prefix.
+async fn check_cluster_has_no_redis_keys(client: &Client, exported: &Namespace, prefix: Bytes) -> anyhow::Result<()> {
+    let Ok(databases) = redis_mapping::databases(client).await else { return Ok(()) };
+    let first = databases.namespace(0);
+    let has_keys = first != *exported && redis_mapping::has_keys(client, &first, prefix).await.unwrap_or(false);
+    ensure!(!has_keys, keys_are_elsewhere(exported, &first));
+    Ok(())
+}
+
+/// Like [`check_cluster_has_no_redis_keys`], for a backup in which database 0 is `first`. A pipe cannot be checked.
+fn check_backup_has_no_redis_keys(
+    context: &Context,
+    (path, options): (&Path, ReadOptions<'_>),
+    [exported, first]: [&Namespace; 2],
     prefix: &[u8],
-    now_ms: u64,
-) -> anyhow::Result<u64> {
-    let mut sink = std::io::sink();
-    let mut exporter = Exporter::new(&mut sink, ExportFormat::JsonLines);
-    exporter.add_backup(&mut BackupReader::open(path, options)?, namespace, prefix, now_ms)?;
-    Ok(exporter.finish()?.keys)
+) -> anyhow::Result<()> {
+    let count_keys = || {
+        let mut sink = std::io::sink();
+        let mut exporter = Exporter::new(&mut sink, ExportFormat::JsonLines);
+        let mut reader = BackupReader::open(path, ReadOptions { namespace: Some(first), ..options })?;
+        exporter.add_backup(&mut reader, first, prefix, context.env.wall_ms())?;
+        anyhow::Ok(exporter.finish()?.keys)
+    };
+    let has_keys = first != exported && (path.is_dir() || path.is_file()) && count_keys().is_ok_and(|keys| keys > 0);
+    ensure!(!has_keys, keys_are_elsewhere(exported, first));
+    Ok(())
 }
 
 /// Returns the error for an export that has found no keys, although Redis database 0 has some.

@@ -105,7 +105,7 @@ impl Args {
                         context,
                         key,
                         &found,
-                        &SingleKeyOptions { out, sibling, only_context, flags, namespace, versions },
+                        &SingleKeyOptions { out, sibling, only_context, is_sloppy: sloppy, flags, namespace, versions },
                     )
                 }
                 _ => get_many(context, client, &keys, &bytes, options).await,
@@ -119,6 +119,8 @@ struct SingleKeyOptions {
     out: Option<PathBuf>,
     sibling: Option<u32>,
     only_context: bool,
+    /// Whether the read may have done without the key's owners.
+    is_sloppy: bool,
     /// The flags to include in suggested commands.
     flags: String,
     namespace: Namespace,
@@ -136,7 +138,8 @@ fn print_single(context: &Context, key: &str, found: &Found, options: &SingleKey
         return if output.is_json() {
             Err(AlreadyReported.into())
         } else {
-            Err(anyhow!("key {key:?} not found in namespace {}", options.namespace))
+            let scope = if options.is_sloppy { " on the reachable nodes" } else { "" };
+            Err(anyhow!("key {key:?} not found in namespace {}{scope}", options.namespace))
         };
     }
     let selected = match (options.sibling, &found.siblings[..]) {
@@ -191,7 +194,8 @@ fn sibling_list(key: &str, found: &Found, options: &SingleKeyOptions, verbose: b
     let (program, key) = (program::name(), program::shell_quote(key));
     text.push_str("Select one with --sibling NUMBER. To replace them all:\n");
     text.push_str(&format!("  {program} set{flags} {key} VALUE\n"));
-    if verbose {
+    // Without a majority of the owners, only a put works.
+    if verbose || options.is_sloppy {
         text.push_str("To replace only these, keeping any later write:\n");
         text.push_str(&format!("  {program} put{flags} {key} VALUE --context {}\n", found.context));
     }

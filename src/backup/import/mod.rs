@@ -56,14 +56,14 @@ pub struct ImportEntries(Format);
 
 enum Format {
     Json(JsonEntries),
-    Dump(DumpEntries),
+    Dump(Box<DumpEntries>),
 }
 
 impl ImportEntries {
     /// Starts reading `source`. If that is a Redis dump, `database` selects one database instead of all.
     pub fn new(source: Source, database: Option<u64>) -> anyhow::Result<Self> {
         Ok(Self(match source.content {
-            Content::Dump(input) => Format::Dump(DumpEntries::new(input, source.name, database)?),
+            Content::Dump(input) => Format::Dump(Box::new(DumpEntries::new(input, source.name, database)?)),
             Content::Json(_) => Format::Json(JsonEntries::new(source, None)?),
         }))
     }
@@ -91,7 +91,7 @@ impl ImportEntries {
     fn source(&mut self) -> &mut dyn EntrySource {
         match &mut self.0 {
             Format::Json(json) => json,
-            Format::Dump(dump) => dump,
+            Format::Dump(dump) => &mut **dump,
         }
     }
 

@@ -5,13 +5,15 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use dynamomini_backup::reader::{BackupReader, ReadOptions};
-use dynamomini_backup::redis_mapping;
 use dynamomini_backup::restore::{
     RestoreEvent, RestoreReport, Selection, atomic_targets, check_siblings, restore, single_valued_targets,
 };
+use dynamomini_backup::{BackupMetadata, redis_mapping};
+use dynamomini_client::Client;
 use dynamomini_common::env::{Env, millis};
 use dynamomini_common::escape::join;
 use dynamomini_model::types::Namespace;
+use dynamomini_placement::redis_mapping::RedisMapping;
 use serde_json::json;
 
 use crate::backup::progress::ProgressDisplay;
@@ -121,15 +123,7 @@ impl Args {
                 check_siblings(reader, &single_valued, &selection.prefix, context.env.wall_ms())
                     .context("nothing was restored")?;
             }
-            let mapping = match redis_mapping::required_mapping(client, &reader.metadata).await {
-                Ok(mapping) => mapping,
-                // A user who names the namespace knows where the keys go.
-                Err(error) if namespace.is_some() => {
-                    output::note(&format!("{error:#}"));
-                    None
-                }
-                Err(error) => bail!("nothing was restored: {error:#}, or restore each namespace with --namespace"),
-            };
+            let mapping = mapping_to_adopt(client, &reader.metadata, namespace.is_some()).await?;
             if replace && !atomic.is_empty() {
                 check_readable(&path, options).context("nothing was restored")?;
                 if !yes {
@@ -141,10 +135,7 @@ impl Args {
             if create_namespaces {
                 Box::pin(namespaces::create_missing(client, &reader.metadata)).await?;
             }
-            if let Some(mapping) = mapping.filter(|mapping| client.view().policy(&mapping.namespace()).is_some()) {
-                redis_mapping::adopt(client, mapping).await?;
-                output::note(&format!("Redis database 0 is now namespace {}, as in the backup", mapping.namespace()));
-            }
+            adopt_mapping(client, mapping).await?;
             let locked = atomic_targets(client, &reader.metadata, &selection.prefix)?;
             explain_interruption(&context.env, &locked)?;
             let mut display = ProgressDisplay::new(context, true);
@@ -204,6 +195,32 @@ impl Args {
         }
         bail!("skipped {}; all other keys were restored", output::count(broken_count, "incomplete collection"))
     }
+}
+
+/// Returns the mapping that keeps the backup's Redis database 0 in database 0, if the cluster has another one.
+async fn mapping_to_adopt(
+    client: &Client,
+    metadata: &BackupMetadata,
+    is_namespace_named: bool,
+) -> anyhow::Result<Option<RedisMapping>> {
+    match redis_mapping::required_mapping(client, metadata).await {
+        Ok(mapping) => Ok(mapping),
+        // A user who names the namespace knows where the keys go.
+        Err(error) if is_namespace_named => {
+            output::note(&format!("{error:#}"));
+            Ok(None)
+        }
+        Err(error) => bail!("nothing was restored: {error:#}, or restore each namespace with --namespace"),
+    }
+}
+
+/// Makes the cluster adopt a mapping, unless its namespace is missing.
+async fn adopt_mapping(client: &Client, mapping: Option<RedisMapping>) -> anyhow::Result<()> {
+    if let Some(mapping) = mapping.filter(|mapping| client.view().policy(&mapping.namespace()).is_some()) {
+        redis_mapping::adopt(client, mapping).await?;
+        output::note(&format!("Redis database 0 is now namespace {}, as in the backup", mapping.namespace()));
+    }
+    Ok(())
 }
 
 /// Makes SIGINT and SIGTERM end the program with advice on how to resume. A restore needs no cleanup, because it saves

@@ -110,7 +110,7 @@ async fn excess_tasks(cluster: &Cluster, node: usize, idle_since: Instant) -> Ve
     let namespaces = cluster.setup().namespaces.len() as f64 + 1.0;
     // The gauge counts the connections on which the node serves requests. Each link can have another one.
     let all_connections = connections + peers;
-    let allowances: [(&[&str], f64); 15] = [
+    let allowances: [(&[&str], f64); 16] = [
         (&["net/lane-reader", "net/lane-writer", "net/reply-writer", "net/serve-stream"], 2.0 * lanes),
         (&["net/connection"], connections),
         // A caller may keep a long poll open.
