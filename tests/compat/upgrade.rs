@@ -157,7 +157,7 @@ fn has_bridges(log: &Path) -> bool {
 async fn previous_release_reads_a_log_with_bridges() {
     // The previous release has no quorum with fewer nodes than half of N.
     let flags = [&["--nodes", "1"][..], &SETTINGS, &["--set=namespaces.default.n=1"]].concat();
-    let mut cluster = Cluster::start(&flags).await;
+    let mut cluster = Cluster::start_default(&flags).await;
     let cold = |number: u8| vec![number; 60_000];
     let client = cluster.client().await;
     for number in 0..50 {
