@@ -290,5 +290,6 @@ def measure_rust_client(program: Path, nodes: int) -> Table:
 def cluster_sizes(program: Path) -> Table:
     table = labeled({"Nodes": "3"}, measure_rust_client(program, 3))
     table += labeled({"Nodes": "9"}, measure_rust_client(program, 9))
-    table += labeled({"Nodes": "9"}, measure_strings(partial(dynamomini, program, settings=SHARDED, nodes=9), [GET, SET]))
+    sharded = partial(dynamomini, program, settings=SHARDED, nodes=9)
+    table += labeled({"Nodes": "9"}, measure_strings(sharded, [GET, SET]))
     return by_operation(table)
