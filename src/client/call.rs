@@ -193,6 +193,8 @@ pub(crate) struct Call<'a> {
     pub(crate) trace: TraceId,
     /// Whether each node is tried at most once.
     pub(crate) once: bool,
+    /// Whether the operation keeps retrying although the owners are known to be down.
+    pub(crate) waits_for_owners: bool,
 }
 
 impl<'a> Call<'a> {
@@ -561,7 +563,7 @@ impl<'a> OperationDriver<'a> {
                 let is_hopeless = !down.is_empty() && !down.iter().any(|owner| self.order.may_reach(owner));
                 self.round_counts.full += u32::from(error.is_full());
                 self.failures.record_error_reply(&attempt.target, error);
-                if is_hopeless {
+                if is_hopeless && !self.call.waits_for_owners {
                     return Err(self.give_up(false));
                 }
             }

@@ -163,6 +163,8 @@ pub struct Client {
     namespace: Namespace,
     resolver: Option<Arc<dyn Resolve>>,
     has_sloppy_reads: bool,
+    /// Whether a request waits until its timeout for owners that are down.
+    waits_for_owners: bool,
 }
 
 #[derive(Debug)]
@@ -269,6 +271,14 @@ impl Client {
     #[must_use]
     pub fn with_sloppy_reads(&self) -> Self {
         Self { has_sloppy_reads: true, ..self.clone() }
+    }
+
+    /// Returns a clone whose requests outlast an outage until their timeout, instead of failing as soon as too many owners
+    /// are known to be down. Long jobs such as imports use it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn waiting_for_owners(&self) -> Self {
+        Self { waits_for_owners: true, ..self.clone() }
     }
 
     /// Creates a session, which tracks causal contexts to provide read-your-writes and monotonic reads, even at R=1.
@@ -424,7 +434,13 @@ impl Client {
     }
 
     fn call(&self, deadline: Instant) -> Call<'_> {
-        Call { calls: &self.inner.calls, deadline, trace: self.next_trace_id(), once: false }
+        Call {
+            calls: &self.inner.calls,
+            deadline,
+            trace: self.next_trace_id(),
+            once: false,
+            waits_for_owners: self.waits_for_owners,
+        }
     }
 
     /// Returns the next trace ID. The sequence starts at a random value, which makes collisions between clients

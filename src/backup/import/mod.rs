@@ -144,7 +144,8 @@ async fn run_import(
     mut on_event: impl FnMut(ImportEvent<'_>) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let has_default_ttl = client.view().policy(&namespace).is_some_and(|policy| policy.ttl.is_some());
-    let (client, is_atomic) = (&client.in_namespace(namespace.clone()), client.view().is_atomic(&namespace));
+    let is_atomic = client.view().is_atomic(&namespace);
+    let client = &client.in_namespace(namespace.clone()).waiting_for_owners();
     if let Format::Dump(dump) = &mut entries.0 {
         dump.allow_large_collections(is_atomic);
     }
