@@ -69,7 +69,7 @@ pub use {
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub use {
-    dynamomini_doctor as doctor, dynamomini_gossip as membership, dynamomini_node as node,
+    dynamomini_doctor as doctor, dynamomini_membership as membership, dynamomini_node as node,
     dynamomini_storage as storage,
 };
 

@@ -9,7 +9,7 @@ use dynamomini_common::coverage::Branch;
 use dynamomini_common::env::Backoff;
 use dynamomini_common::hash_map::HashMap;
 use dynamomini_coordinator::{Coordinator, check_owners_are_up, is_hopeless};
-use dynamomini_gossip::members::peers::{CallOptions, PeerError, unexpected};
+use dynamomini_membership::members::peers::{CallOptions, PeerError, unexpected};
 use dynamomini_model::internal_key::InternalKey;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::storage_health::StorageHealth;

@@ -13,7 +13,7 @@ use dynamomini_coordinator::consensus::{Fitness, fitness};
 use dynamomini_coordinator::failover::probe_interval;
 use dynamomini_coordinator::quorum::ReplicaFailure;
 use dynamomini_coordinator::{Coordinator, failover, quorum_error};
-use dynamomini_gossip::members::peers::{CallOptions, PeerError, unexpected};
+use dynamomini_membership::members::peers::{CallOptions, PeerError, unexpected};
 use dynamomini_model::types::NodeId;
 use dynamomini_placement::quorum::Quorum;
 use dynamomini_replica::read_gate::ReadScope;

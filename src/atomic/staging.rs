@@ -23,7 +23,7 @@ use dynamomini_common::knobs::Knob;
 use dynamomini_coordinator::Coordinator;
 use dynamomini_coordinator::consensus::fitness;
 use dynamomini_coordinator::scope::RequestScope;
-use dynamomini_gossip::members::peers::{CallOptions, PeerError};
+use dynamomini_membership::members::peers::{CallOptions, PeerError};
 use dynamomini_model::internal_key::InternalKey;
 use dynamomini_model::types::NodeId;
 use dynamomini_model::version::Stamp;

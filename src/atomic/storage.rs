@@ -16,7 +16,7 @@ use dynamomini_coordinator::{
     Coordinator, consensus, count, get, has_quorums, keyspace, policy, quorum_error, recreated, ring, scan,
     write_obstacle,
 };
-use dynamomini_gossip::members::peers::{CallOptions, PeerError, unexpected};
+use dynamomini_membership::members::peers::{CallOptions, PeerError, unexpected};
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::internal_key::InternalKey;
 use dynamomini_model::keyspace::Keyspace;

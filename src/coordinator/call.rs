@@ -1,6 +1,6 @@
 //! The calls that operations make to peers and to the local replica, and their responses.
 
-use dynamomini_gossip::members::peers::PeerError;
+use dynamomini_membership::members::peers::PeerError;
 use dynamomini_model::types::NodeId;
 use dynamomini_model::version::{Context, Siblings};
 use dynamomini_replica::fetch::{FetchOptions, FetchedRecord};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
-use dynamomini_gossip::members::peers::{PeerError, empty_response, unexpected};
+use dynamomini_membership::members::peers::{PeerError, empty_response, unexpected};
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::types::{Consistency, Namespace, NodeId, PartitionId};
 use dynamomini_replica::read_gate::ReadScope;

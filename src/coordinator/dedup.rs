@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use dynamomini_gossip::members::peer::Access;
-use dynamomini_gossip::members::peers::{CallOptions, Peers};
+use dynamomini_membership::members::peer::Access;
+use dynamomini_membership::members::peers::{CallOptions, Peers};
 use dynamomini_model::record;
 use dynamomini_model::types::NodeId;
 use dynamomini_model::version::{Dot, RequestId, Siblings};

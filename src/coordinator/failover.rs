@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use dynamomini_gossip::members::peers::{CallOptions, PeerError};
+use dynamomini_membership::members::peers::{CallOptions, PeerError};
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::types::NodeId;
 use dynamomini_replica::read_gate::ReadScope;

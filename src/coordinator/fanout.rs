@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
-use dynamomini_gossip::members::peer::Access;
-use dynamomini_gossip::members::peers::{PeerError, empty_response};
+use dynamomini_membership::members::peer::Access;
+use dynamomini_membership::members::peers::{PeerError, empty_response};
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::types::{Copies, NodeId, PartitionId, Site};
 use dynamomini_model::version::Context;

@@ -3,8 +3,8 @@
 
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
-use dynamomini_gossip::members::peer::PeerState;
-use dynamomini_gossip::members::peers::{CallOptions, PeerError};
+use dynamomini_membership::members::peer::PeerState;
+use dynamomini_membership::members::peers::{CallOptions, PeerError};
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::{NodeId, TraceId};

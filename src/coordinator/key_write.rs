@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use dynamomini_common::env::millis;
-use dynamomini_gossip::members::peer::{Access, PeerSnapshot, PeerState};
+use dynamomini_membership::members::peer::{Access, PeerSnapshot, PeerState};
 use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::{Consistency, NodeId};
 use dynamomini_placement::cluster_info::MemberInfo;

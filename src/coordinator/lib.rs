@@ -61,7 +61,7 @@ pub use changes::changes;
 pub use coordinator::Coordinator;
 pub use count::{count, partition_counts};
 pub use direct_get::{direct_get, find_duplicates};
-use dynamomini_gossip::members::peer::{Access, PeerState};
+use dynamomini_membership::members::peer::{Access, PeerState};
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::keyspace::Keyspace;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::task::Poll;
 
-use dynamomini_gossip::members::peers::PeerError;
+use dynamomini_membership::members::peers::PeerError;
 use dynamomini_replica::{Proposal, Replica, op};
 use dynamomini_storage::{Extent, Health, StorageKey};
 use dynamomini_wire::consensus::Vote;

@@ -9,7 +9,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dynamomini_gossip::members::peers::CallOptions;
+use dynamomini_membership::members::peers::CallOptions;
 use dynamomini_model::types::NodeId;
 use dynamomini_replica::Proposal;
 use dynamomini_wire::error::ServeError;

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dynamomini_gossip::members::peers::{CallOptions, PeerError, Peers, empty_response, unexpected};
+use dynamomini_membership::members::peers::{CallOptions, PeerError, Peers, empty_response, unexpected};
 use dynamomini_model::types::{NodeId, TraceId};
 use dynamomini_replica::fetch::{FetchOptions, FetchedRecord};
 use dynamomini_wire::error::ServeError;

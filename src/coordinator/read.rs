@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
-use dynamomini_gossip::members::peers::{CallOptions, PeerError};
+use dynamomini_membership::members::peers::{CallOptions, PeerError};
 use dynamomini_model::record;
 use dynamomini_model::record::PartialState;
 use dynamomini_model::types::NodeId;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dynamomini_gossip::members::peer::PeerState;
+use dynamomini_membership::members::peer::PeerState;
 use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::{NamespacePolicy, NodeId, PartitionId};
 use dynamomini_placement::quorum::Quorum;

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
-use dynamomini_gossip::members::peer::{Access, PeerState};
-use dynamomini_gossip::members::peers::{CallOptions, PeerError};
+use dynamomini_membership::members::peer::{Access, PeerState};
+use dynamomini_membership::members::peers::{CallOptions, PeerError};
 use dynamomini_model::types::{NodeId, Site};
 use dynamomini_placement::view::ClusterView;
 use dynamomini_replica::in_flight::WorkGuard;

@@ -20,8 +20,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use dynamomini_common::limits;
-use dynamomini_gossip::members::peer::Access;
-use dynamomini_gossip::members::peers::{CallOptions, PeerError};
+use dynamomini_membership::members::peer::Access;
+use dynamomini_membership::members::peers::{CallOptions, PeerError};
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::record;
 use dynamomini_model::types::{Copies, NodeId};

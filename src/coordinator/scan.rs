@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini_common::knobs::Knob;
-use dynamomini_gossip::members::peers::{CallOptions, PeerError, unexpected};
+use dynamomini_membership::members::peers::{CallOptions, PeerError, unexpected};
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::record;

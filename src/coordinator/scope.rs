@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use dynamomini_gossip::members::peers::CallOptions;
+use dynamomini_membership::members::peers::CallOptions;
 use dynamomini_model::types::TraceId;
 use dynamomini_replica::in_flight::WorkGuard;
 use dynamomini_replica::stats::Stage;

@@ -6,8 +6,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use dynamomini_common::env::{WorkerError, Workers};
-use dynamomini_gossip::members::expiring_flag::ExpiringFlag;
-use dynamomini_gossip::members::peer::PeerState;
+use dynamomini_membership::members::expiring_flag::ExpiringFlag;
+use dynamomini_membership::members::peer::PeerState;
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::types::NodeId;
 use dynamomini_model::version::RequestId;

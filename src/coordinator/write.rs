@@ -9,7 +9,7 @@
 
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
-use dynamomini_gossip::members::peers::unexpected;
+use dynamomini_membership::members::peers::unexpected;
 use dynamomini_model::version::Context;
 use dynamomini_replica::stats::Stage;
 use dynamomini_replica::{Mint, MintProgress, MintReply, MintResult, Minted, stopped_midway};

@@ -7,7 +7,7 @@ use std::io;
 use std::time::Duration;
 
 use dynamomini_common::env::{Backoff, Env};
-use dynamomini_gossip::members::keys::KeysError;
+use dynamomini_membership::members::keys::KeysError;
 use dynamomini_node::Observer;
 use dynamomini_node::admin::AdminState;
 use dynamomini_storage::OpenError;

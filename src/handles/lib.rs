@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini_common::env::Env;
-use dynamomini_gossip::members::gossip::Gossip;
-use dynamomini_gossip::members::peer::{Access, PeerSnapshot};
-use dynamomini_gossip::members::peers::Peers;
-use dynamomini_gossip::members::views::Views;
+use dynamomini_membership::members::gossip::Gossip;
+use dynamomini_membership::members::peer::{Access, PeerSnapshot};
+use dynamomini_membership::members::peers::Peers;
+use dynamomini_membership::members::views::Views;
 use dynamomini_model::internal_key::InternalKey;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::storage_health::StorageHealth;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::{coverage, limits};
-use dynamomini_gossip::members::peers::CallOptions;
+use dynamomini_membership::members::peers::CallOptions;
 use dynamomini_model::types::NodeId;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::error::ServeError;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use dynamomini_common::labels;
 use dynamomini_common::log_limiter::LogLimiter;
 use dynamomini_common::meter::Counter;
-use dynamomini_gossip::seal::KeyId;
+use dynamomini_membership::seal::KeyId;
 use dynamomini_transport::Identity;
 use dynamomini_wire::backup::BackupRequest;
 use dynamomini_wire::catalog::{CatalogReply, CatalogRequest};

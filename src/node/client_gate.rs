@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use dynamomini_gossip::members::pauses::PauseDetector;
+use dynamomini_membership::members::pauses::PauseDetector;
 use dynamomini_ownership::Rebalancer;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use dynamomini_common::headroom::Reservation;
-use dynamomini_gossip::members::peer::PeerState;
-use dynamomini_gossip::members::peers::{CallOptions, PeerError};
+use dynamomini_membership::members::peer::PeerState;
+use dynamomini_membership::members::peers::{CallOptions, PeerError};
 use dynamomini_handles::NodeHandles;
 use dynamomini_wire::client_list::{ClientQuery, KillFilter};
 use dynamomini_wire::error::ServeError;

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use dynamomini_coordinator::ClientPut;
 use dynamomini_coordinator::scan::PageEnd;
 use dynamomini_coordinator::scope::{RequestScope, StageTimings};
-use dynamomini_gossip::members::peers::{CallOptions, unexpected};
+use dynamomini_membership::members::peers::{CallOptions, unexpected};
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::internal_key;
 use dynamomini_model::types::{ConflictPolicy, Consistency, Namespace, NodeId, TraceId};

@@ -1,7 +1,7 @@
 //! Supplies the state that gossip publishes about this node.
 
-use dynamomini_gossip::members::gossip::LocalState;
-use dynamomini_gossip::swim::ClusterState;
+use dynamomini_membership::members::gossip::LocalState;
+use dynamomini_membership::swim::ClusterState;
 use dynamomini_model::storage_health::StorageHealth;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;

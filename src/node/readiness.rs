@@ -4,7 +4,7 @@
 //! counts only if other nodes are likely to be better off.
 
 use dynamomini_doctor::{Levels, describe_clock_skew};
-use dynamomini_gossip::members::peer::Access;
+use dynamomini_membership::members::peer::Access;
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::types::{Namespace, NodeId, PartitionId};
 use dynamomini_placement::view::ClusterView;

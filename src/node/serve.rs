@@ -11,8 +11,8 @@ use dynamomini_common::{coverage, limits};
 use dynamomini_coordinator::scan::PageEnd;
 use dynamomini_coordinator::scope::{OwnedScope, RequestScope, Respond, StageTimings};
 use dynamomini_coordinator::{ClientPut, consensus, direct_get, find_duplicates, key_pages, live_page, pass_on};
-use dynamomini_gossip::members::gossip;
-use dynamomini_gossip::members::peers::CallOptions;
+use dynamomini_membership::members::gossip;
+use dynamomini_membership::members::peers::CallOptions;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::{Namespace, TraceId};
@@ -547,7 +547,7 @@ impl Serve {
             Request::Owner(query) => Box::pin(core.atomic.serve_query(query)).await.map(Reply::Owner),
             Request::IsFull => Ok(Reply::IsFull(core.replica.is_full())),
             Request::OpenStoreReserve(name) => Box::pin(core.open_reserve(&name)).await.map(Reply::StoreReserve),
-            Request::MemoryLow => dynamomini_quota::on_memory_low(core, from).map(|()| Reply::Done),
+            Request::MemoryLow => dynamomini_eviction::on_memory_low(core, from).map(|()| Reply::Done),
             Request::Clock if matches!(from, Identity::Node(_)) => Ok(Reply::Clock(core.env.host_ms())),
             Request::Clock => {
                 core.env.time_bounds().map(|time| Reply::Clock(time.earliest_ms)).ok_or_else(ServeError::unknown_time)

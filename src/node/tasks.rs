@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dynamomini_gossip::members::peers::{CallOptions, unexpected};
+use dynamomini_membership::members::peers::{CallOptions, unexpected};
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::types::NodeId;
 use dynamomini_ownership::tasks;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use dynamomini_gossip::members::peer::PeerState;
+use dynamomini_membership::members::peer::PeerState;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::NodeName;
 use dynamomini_placement::anchor;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dynamomini_common::env::track;
-use dynamomini_gossip::members::peers::{PeerError, unexpected};
+use dynamomini_membership::members::peers::{PeerError, unexpected};
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::NodeId;
 use dynamomini_placement::layout::Report;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dynamomini_common::env::{pause, track};
-use dynamomini_gossip::members::peers::Peers;
+use dynamomini_membership::members::peers::Peers;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::{NodeId, NodeName};
 use dynamomini_placement::layout;

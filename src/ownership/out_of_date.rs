@@ -10,7 +10,7 @@ use std::time::Duration;
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::env::{pause, track, wait_idle};
-use dynamomini_gossip::members::peer::Access;
+use dynamomini_membership::members::peer::Access;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::{Epoch, NodeId};
 use dynamomini_placement::catalog::{Catalog, CatalogError, OutOfDate, Proposal};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use dynamomini_gossip::members::peer::PeerState;
+use dynamomini_membership::members::peer::PeerState;
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::NodeId;

@@ -85,7 +85,7 @@ pub(crate) fn impurities(source: &Source) -> Vec<Violation> {
 #[test]
 fn impure_imports_are_detected() {
     let count = |path, text| impure_imports(&Source::new(path, text)).len();
-    let swim = "src/gossip/swim/mod.rs";
+    let swim = "src/membership/swim/mod.rs";
     assert_eq!(count(swim, "use crate::members::Peers;"), 1);
     assert_eq!(count(swim, "use super::members;"), 1);
     assert_eq!(count(swim, "fn f() { dynamomini_storage::open(); }"), 1);
@@ -93,7 +93,7 @@ fn impure_imports_are_detected() {
     assert_eq!(count(swim, "use dynamomini_model::hash::ClusterHash;\nuse crate::seal;"), 0);
     assert_eq!(count(swim, "//! See [`crate::members`].\nconst X: &str = \"crate::members\";"), 0);
     assert_eq!(count("src/commands/lib.rs", "use dynamomini_common::env::Env;"), 1);
-    assert_eq!(count("src/gossip/members/mod.rs", "use dynamomini_storage::StateFile;"), 0);
+    assert_eq!(count("src/membership/members/mod.rs", "use dynamomini_storage::StateFile;"), 0);
 }
 
 #[test]

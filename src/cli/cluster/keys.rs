@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use dynamomini_common::meter::quantity::span;
-use dynamomini_gossip::seal::KeyId;
+use dynamomini_membership::seal::KeyId;
 use dynamomini_wire::gossip::{KeyStatus, KeyringCommand, KeysReport};
 use serde_json::{Value, json};
 

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use dynamomini_common::env::millis;
 use dynamomini_common::limits;
-use dynamomini_gossip::members::peers::{CallOptions, unexpected};
+use dynamomini_membership::members::peers::{CallOptions, unexpected};
 use dynamomini_model::record;
 use dynamomini_model::types::NodeId;
 use dynamomini_model::version::RequestId;

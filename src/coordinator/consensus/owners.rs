@@ -1,6 +1,6 @@
 //! Decides which owners of a key can vote, and which of them should propose.
 
-use dynamomini_gossip::members::peer::{Access, PeerState};
+use dynamomini_membership::members::peer::{Access, PeerState};
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::{NamespacePolicy, NodeId};

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dynamomini_gossip::members::peers::{CallOptions, PeerError, empty_response};
+use dynamomini_membership::members::peers::{CallOptions, PeerError, empty_response};
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::record;
 use dynamomini_model::types::NodeId;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use dynamomini_common::env::{Env, millis};
 use dynamomini_doctor::{Examination, QueryResult, StopVerdict, check_stop};
-use dynamomini_gossip::members::peers::{Peers, unexpected};
+use dynamomini_membership::members::peers::{Peers, unexpected};
 use dynamomini_model::types::{NodeId, NodeName};
 use dynamomini_wire::examine::{ExamineReply, ExamineRequest, NodeLoad, NodeReport, TrafficInterval};
 use dynamomini_wire::rpc::{Reply, Request};

@@ -3,7 +3,7 @@
 
 use dynamomini_common::meter::micros;
 use dynamomini_coordinator::scope::StageTimings;
-use dynamomini_gossip::members::RecordedCall;
+use dynamomini_membership::members::RecordedCall;
 use dynamomini_model::types::TraceId;
 use dynamomini_transport::Identity;
 use dynamomini_wire::examine::{ExamineReply, ExamineRequest, Explained, PeerCall};

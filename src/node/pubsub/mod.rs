@@ -21,7 +21,7 @@ use bytes::Bytes;
 use dynamomini_common::meter::Family;
 use dynamomini_coordinator::Coordinator;
 use dynamomini_coordinator::publisher::{Publisher, Receivers};
-use dynamomini_gossip::members::peers::CallOptions;
+use dynamomini_membership::members::peers::CallOptions;
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::NodeId;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::env::{pause, track};
 use dynamomini_common::{coverage, limits};
-use dynamomini_gossip::members::peers::{PeerError, unexpected};
+use dynamomini_membership::members::peers::{PeerError, unexpected};
 use dynamomini_model::types::NodeId;
 use dynamomini_placement::view::ClusterView;
 use dynamomini_replica::locator::Owners;

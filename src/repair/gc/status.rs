@@ -5,7 +5,7 @@ use std::time::Duration;
 use dynamomini_common::env::track;
 use dynamomini_common::labels;
 use dynamomini_common::meter::quantity;
-use dynamomini_gossip::members::peer::PeerSnapshot;
+use dynamomini_membership::members::peer::PeerSnapshot;
 use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::NodeId;
 use dynamomini_wire::gc::GcReport;

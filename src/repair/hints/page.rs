@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini_common::env::track;
-use dynamomini_gossip::members::peers::{CallOptions, unexpected};
+use dynamomini_membership::members::peers::{CallOptions, unexpected};
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::record;
 use dynamomini_model::types::NodeId;

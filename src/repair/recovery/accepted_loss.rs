@@ -7,8 +7,8 @@
 
 use std::sync::Arc;
 
-use dynamomini_gossip::members::peer::Access;
-use dynamomini_gossip::members::peers::CallOptions;
+use dynamomini_membership::members::peer::Access;
+use dynamomini_membership::members::peers::CallOptions;
 use dynamomini_model::record;
 use dynamomini_model::record::RecordError;
 use dynamomini_model::version::Siblings;

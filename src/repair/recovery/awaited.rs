@@ -13,8 +13,8 @@ use std::sync::Arc;
 
 use dynamomini_common::env::{pause, track, wait_idle};
 use dynamomini_common::limits;
-use dynamomini_gossip::members::peer::Access;
-use dynamomini_gossip::members::peers::CallOptions;
+use dynamomini_membership::members::peer::Access;
+use dynamomini_membership::members::peers::CallOptions;
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::{NodeId, NodeName};

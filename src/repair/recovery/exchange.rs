@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dynamomini_common::env::track;
-use dynamomini_gossip::members::peers::{CallOptions, Peers};
+use dynamomini_membership::members::peers::{CallOptions, Peers};
 use dynamomini_model::types::NodeId;
 use dynamomini_wire::recovery::{Checkpoint, LastSeen};
 use dynamomini_wire::rpc::{Reply, Request};

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::env::{pause, run_concurrently, track};
-use dynamomini_gossip::members::peers::CallOptions;
+use dynamomini_membership::members::peers::CallOptions;
 use dynamomini_model::record;
 use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::{NodeId, PartitionId};

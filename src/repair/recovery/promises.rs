@@ -12,7 +12,7 @@ use std::time::Duration;
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::env::{pause, track};
-use dynamomini_gossip::members::peers::CallOptions;
+use dynamomini_membership::members::peers::CallOptions;
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::types::NodeId;
 use dynamomini_model::version::Ballot;

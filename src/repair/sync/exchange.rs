@@ -16,7 +16,7 @@ use bytes::Bytes;
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::env::track;
-use dynamomini_gossip::members::peers::{PeerError, unexpected};
+use dynamomini_membership::members::peers::{PeerError, unexpected};
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::record;
 use dynamomini_model::storage_health::StorageHealth;

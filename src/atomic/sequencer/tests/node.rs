@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use dynamomini_common::env::Env;
 use dynamomini_coordinator::{Coordinator, ReplicaTimeouts};
-use dynamomini_gossip::members::gossip::{Gossip, GossipParts};
-use dynamomini_gossip::members::peers::Peers;
-use dynamomini_gossip::members::views::Views;
-use dynamomini_gossip::swim::Config;
+use dynamomini_membership::members::gossip::{Gossip, GossipParts};
+use dynamomini_membership::members::peers::Peers;
+use dynamomini_membership::members::views::Views;
+use dynamomini_membership::swim::Config;
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::{ClusterName, Namespace, NamespacePolicy, Partitions, Site};

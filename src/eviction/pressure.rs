@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use dynamomini_common::env::track;
-use dynamomini_gossip::members::peers::CallOptions;
+use dynamomini_membership::members::peers::CallOptions;
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_transport::Identity;

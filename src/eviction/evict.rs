@@ -14,7 +14,7 @@ use dynamomini_common::coverage::Branch;
 use dynamomini_common::env::{track, wait_idle};
 use dynamomini_coordinator::scope::{RequestScope, StageTimings};
 use dynamomini_coordinator::{Coordinator, delete_unchanged};
-use dynamomini_gossip::members::peer::Access;
+use dynamomini_membership::members::peer::Access;
 use dynamomini_model::internal_key::InternalKey;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::record;
