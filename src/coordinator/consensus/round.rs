@@ -418,9 +418,7 @@ impl Round {
             return None;
         }
         let shared = step.shared;
-        let has_base = |node: &NodeId| {
-            shared.acknowledged.is_latest(*node, &self.key, accept.base) && shared.peer(*node).is_newer_than_0_4()
-        };
+        let has_base = |node: &NodeId| shared.acknowledged.is_latest(*node, &self.key, accept.base);
         let receivers: Vec<NodeId> = self.voters().filter(has_base).collect();
         if receivers.is_empty() {
             return None;

@@ -2,8 +2,8 @@
 //! or can no longer succeed.
 //!
 //! The state machines are pure: they take the known liveness of nodes and then each reply, and return the next action.
-//! They know nothing of the network, time or records, and `coordinate` drives them. This separation follows Riak's
-//! `riak_kv_put_core` and `riak_kv_get_core`.
+//! They know nothing of the network, time or records, and the operations of the coordinator drive them. This separation
+//! follows Riak's `riak_kv_put_core` and `riak_kv_get_core`.
 
 mod get;
 mod put;
