@@ -31,7 +31,7 @@ groups:
       - alert: HintsPileUp
         expr: dynamomini_hints > 100000
       - alert: RecordsDamaged
-        expr: increase(dynamomini_records_damaged_total[1h]) + increase(dynamomini_storage_rebuilds_total[1h]) > 0
+        expr: increase(dynamomini_records_damaged_total[1h]) > 0
       # Fires two weeks before a certificate expires. For a short-lived certificate, it fires in the last quarter of
       # the validity period, by which time automatic renewal is overdue.
       - alert: CertificateExpires

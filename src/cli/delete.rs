@@ -48,7 +48,7 @@ impl Args {
             return Err(Usage("--context requires a single key".to_owned()).into());
         }
         let keys = names.iter().map(|name| encoding.decode(name)).collect::<Result<Vec<Bytes>, _>>()?;
-        let detail = Detail::full_when_piped(context);
+        let detail = Detail::from_verbosity(context);
         let sloppy = quorum.sloppy();
         connect.run(context, async |client, config| {
             if let ([name], [key]) = (&names[..], &keys[..]) {

@@ -110,7 +110,7 @@ fn differs(before: &[MemberStatus], now: &[MemberStatus]) -> bool {
 }
 
 /// Returns the name of the state in text output. A member that is down is shown as `down` here, but as `failed` in JSON
-/// output, which must stay compatible with earlier releases.
+/// output.
 fn state_label(state: MemberState) -> &'static str {
     if state == MemberState::Failed { "down" } else { state.as_str() }
 }

@@ -34,9 +34,9 @@ values, which are called siblings. Without --context, a put replaces nothing and
 exit status is 1. If several conditional writes to one key race, at most one succeeds. For a conditional write, a \
 majority of the key's replicas must be reachable.
 
-Prints how many replicas acknowledged the write. With -v, or if standard output is not a terminal, the command also \
-prints the write's unique ID (called a dot) and a new token. You can pass that token to the next `put --context`. With \
---json, the command prints {\"key\", \"dot\", \"acks\", \"context\"}.
+Prints how many replicas acknowledged the write. With -v, the command also prints the write's unique ID (called a dot) \
+and a new token. You can pass that token to the next `put --context`. With --json, the command prints {\"key\", \"dot\", \
+\"acks\", \"context\"}.
 
 --batch reads one JSON object per line: {\"key\" or \"key_base64\", \"value\" or \"value_base64\", \"ttl\", \
 \"context\"}, where \"ttl\" and \"context\" are optional. It also accepts the output of `scan --values --json`. Each \
@@ -75,7 +75,7 @@ impl ConditionFlags {
 impl Args {
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let Self { input, context: causal_context, conditions, connect } = self;
-        let detail = Detail::full_when_piped(context);
+        let detail = Detail::from_verbosity(context);
         let ttl = input.ttl;
         let sloppy = input.quorum.sloppy();
         if let Some(file) = &input.batch {

@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{IsTerminal, Read};
+use std::io::Read;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -95,12 +95,6 @@ impl Detail {
     /// Returns `Full` with `-v`, and `Brief` otherwise.
     pub(crate) fn from_verbosity(context: &Context) -> Self {
         if context.verbose > 0 { Self::Full } else { Self::Brief }
-    }
-
-    /// Like [`Self::from_verbosity`], but always `Full` if standard output is not a terminal. Earlier releases always
-    /// printed the full output for `put` and `delete`, and scripts may parse it.
-    pub(crate) fn full_when_piped(context: &Context) -> Self {
-        if std::io::stdout().is_terminal() { Self::from_verbosity(context) } else { Self::Full }
     }
 }
 

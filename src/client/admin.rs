@@ -33,7 +33,7 @@ impl Client {
     /// Requests diagnostics from a node. Used by the command line.
     ///
     /// # Errors
-    /// Fails if the node is unknown, does not respond, or is too old to support the request.
+    /// Fails if the node is unknown or does not respond.
     #[doc(hidden)]
     pub async fn examine(&self, node: &NodeName, request: ExamineRequest) -> Result<ExamineReply, ClientError> {
         match self.request_node(node, Request::Examine(request)).await? {

@@ -83,7 +83,7 @@ impl Client {
     /// Reads a key like [`Client::get_with`], and reports which nodes took part.
     ///
     /// # Errors
-    /// Fails if no coordinator is available, or if the coordinator is too old to explain requests.
+    /// Fails if no coordinator is available.
     #[doc(hidden)]
     pub async fn explain_get(&self, key: Bytes, options: GetOptions) -> Result<WithExplanation<Found>, ClientError> {
         rpc::check_key(&key)?;

@@ -9,9 +9,9 @@ use dynamomini_common::env::Env;
 use dynamomini_common::limits;
 use dynamomini_common::meter::{Counter, Family, Value};
 use dynamomini_doctor::{Kind as FindingKind, renewal_deadline};
+use dynamomini_handles::NodeHandles;
 use dynamomini_membership::members::gossip::Gossip;
 use dynamomini_membership::members::peers::Peers;
-use dynamomini_handles::NodeHandles;
 use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::{Namespace, Quota};
 use dynamomini_placement::layout::Stage as LayoutStage;
@@ -145,9 +145,7 @@ async fn storage(base: &NodeHandles) -> Vec<Family> {
         family.with([("state", state.as_str())], Value::Gauge(f64::from(u8::from(*state == current))))
     });
 
-    let help = "Deprecated and always 0, because stores are repaired record by record.";
-    let rebuilds = Family::counter("dynamomini_storage_rebuilds_total", help, 0);
-    let mut families = vec![durations, errors, health, rebuilds];
+    let mut families = vec![durations, errors, health];
 
     let help = "1 if the store has lost records. Returns to 0 once they are repaired or an operator runs accept-loss.";
     families.push(Family::gauge("dynamomini_storage_records_lost", help, u64::from(base.replica.has_lost_records())));

@@ -56,7 +56,7 @@ pub(crate) async fn status(core: &Core) -> NodeStatus {
         connections: u64::try_from(core.peers.endpoint().open_connections()).unwrap_or(u64::MAX),
         in_flight: core.meters.requests_in_flight.get() as u64,
         not_ready: readiness::not_ready_reasons(core),
-        requests: non_empty(RequestKind::ALL.map(|kind| (kind.label(), core.meters.requests(counted_as(kind)).read()))),
+        requests: non_empty(RequestKind::ALL.map(|kind| (kind.label(), core.meters.requests(kind).read()))),
         gossip: core.gossip.summary().await,
         storage: non_empty(StorageCall::ALL.map(|call| (call.label(), core.meters.storage(call).read()))),
         sync: sync::status(&core.repairer),
@@ -80,7 +80,7 @@ pub(crate) fn layout(core: &Core) -> LayoutStatus {
         what: view.layout().differences().iter().map(Change::describe).collect(),
         copies_left: tasks::copies_left(&core.rebalancer),
     });
-    LayoutStatus { version: view.version(), change, overruled: Vec::new() }
+    LayoutStatus::new(view.version(), change)
 }
 
 /// Returns how far each other site is behind this node's site, as far as this node knows.
@@ -106,13 +106,6 @@ pub(crate) fn site_lag(core: &Core) -> Vec<SiteLag> {
         lag.oldest_ms = unverified.map(|failure| millis(failure.elapsed())).fold(lag.oldest_ms, u64::max);
     }
     lags
-}
-
-/// Returns the request kind whose latencies are reported under the label of `kind`. In earlier releases, the label
-/// `reserve` covered a replica's part in conditional writes. That label is now a deprecated alias of `apply`, so that
-/// existing scripts keep working.
-fn counted_as(kind: RequestKind) -> RequestKind {
-    if kind == RequestKind::Reserve { RequestKind::Apply } else { kind }
 }
 
 /// Returns the distributions that have samples.

@@ -33,11 +33,11 @@ pub enum ExamineRequest {
     },
     /// Execute a request and report which nodes took part.
     Explain(ExplainableRequest),
-    /// Protocol 3: report the node's tombstones.
+    /// Report the node's tombstones.
     Tombstones,
-    /// Protocol 3: report the node's memory use and recent client traffic.
+    /// Report the node's memory use and recent client traffic.
     Load,
-    /// Protocol 3: report the address of the node's Redis listener.
+    /// Report the address of the node's Redis listener.
     RedisAddress,
     /// Report the node's [`NodeDetails`]. See [`NodeReport::SUPPLEMENTS`].
     Details,
@@ -226,7 +226,6 @@ pub struct NodeReport {
     pub settings: Vec<(String, String)>,
     /// Nodes of earlier releases list the replication factors of their configuration that the layout overrides. That is no
     /// problem, so the list is now empty and ignored.
-    #[serde(rename = "overruled")]
     pub overridden: Vec<String>,
     /// The certificates in the node's chain, up to and including the CA, that are overdue for renewal.
     pub certificates: Vec<CertificateExpiry>,
@@ -271,14 +270,12 @@ pub struct StorageState {
     /// The store's health as a single word.
     pub health: String,
     /// The reason, if the health is not `ok`.
-    #[serde(rename = "why")]
     pub reason: String,
     /// The number of keys, including tombstones.
     pub keys: u64,
     /// The size in bytes, as reported by the engine.
     pub bytes: u64,
     /// Records that failed their checksum in the last hour.
-    #[serde(rename = "damaged")]
     pub corrupt: u64,
     /// Problems of the engine, as pairs of a description and a remedy. Most problems are reported as a
     /// [`StorageAlert`], whose description starts with a known prefix. A description without such a prefix comes from
@@ -350,7 +347,6 @@ pub struct DiskSpace {
 pub struct OpenFiles {
     pub open: u64,
     /// The limit on open file descriptors.
-    #[serde(rename = "most")]
     pub limit: u64,
 }
 
@@ -360,10 +356,8 @@ pub struct CertificateExpiry {
     /// The certificate's subject.
     pub subject: String,
     /// Whether this is the node's own certificate rather than that of an issuing CA.
-    #[serde(rename = "own")]
     pub is_leaf: bool,
     /// The last second of validity, counted from the Unix epoch.
-    #[serde(rename = "ends_s")]
     pub not_after_s: i64,
 }
 
@@ -376,12 +370,10 @@ pub struct PeerReport {
     /// The time spent in that state, in milliseconds.
     pub since_ms: u64,
     /// The failure to connect to the peer's data plane. `None` if connected or during the first attempt.
-    #[serde(rename = "unreached")]
     pub connect_failure: Option<ConnectFailure>,
     /// The number of times that the node recently lost contact with the peer.
     pub losses: u32,
     /// The number of consecutive probes that succeeded only indirectly, because gossip datagrams did not get through.
-    #[serde(rename = "detours")]
     pub indirect_probes: u32,
     /// Milliseconds since the last gossip datagram from the peer.
     pub silent_ms: u64,
@@ -392,10 +384,8 @@ pub struct PeerReport {
 pub struct ConnectFailure {
     pub address: String,
     /// The error of the last attempt.
-    #[serde(rename = "why")]
     pub error: String,
     /// The time for which the address has been unreachable, in milliseconds.
-    #[serde(rename = "for_ms")]
     pub duration_ms: u64,
     /// The cause of `error`. This is an [optional field](crate::fields).
     #[serde(skip)]
@@ -421,7 +411,6 @@ pub struct RepairState {
     /// outdated of these comparisons. `None` if some of them have not happened yet.
     pub verified_ms: Option<u64>,
     /// For each peer, the number of partitions that cannot converge because one side rejects the other's records.
-    #[serde(rename = "refused")]
     pub rejected: Vec<(NodeName, u64)>,
     /// For each peer, the number of partitions whose comparison has failed many times in a row.
     pub stuck: Vec<(NodeName, u64)>,
@@ -462,7 +451,6 @@ pub struct TrafficInterval {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyState {
     /// The record.
-    #[serde(rename = "held")]
     pub content: KeyContent,
     /// The owners for which this node holds a hint about the key.
     pub hints: Vec<NodeName>,
@@ -520,12 +508,10 @@ pub struct Explained {
     /// The node that coordinated the request.
     pub coordinator: NodeName,
     /// Microseconds from the request's arrival to this reply.
-    #[serde(rename = "took_us")]
     pub elapsed_us: u64,
     /// A human-readable summary of the time spent in each stage on the coordinator.
     pub stages: String,
     /// The requests that the coordinator sent to peers, in order.
-    #[serde(rename = "asked")]
     pub peer_calls: Vec<PeerCall>,
 }
 
@@ -534,14 +520,11 @@ pub struct Explained {
 pub struct PeerCall {
     pub node: NodeName,
     /// The request type.
-    #[serde(rename = "verb")]
     pub kind: String,
     /// The send time, in microseconds after the client's request arrived.
-    #[serde(rename = "asked_us")]
     pub sent_us: u64,
     /// The time of the response, in microseconds after the client's request arrived. `None` if the peer had not
     /// responded when the request finished.
-    #[serde(rename = "answered_us")]
     pub responded_us: Option<u64>,
     /// The error, if the request to the peer failed.
     pub error: Option<String>,

@@ -1,11 +1,10 @@
 //! Encodes and decodes requests and replies, including their optional fields.
 //!
-//! Postcard identifies fields by their position, so a released message cannot gain one. From protocol 4 on, a message
-//! may be followed by a list of tagged fields. A receiver ignores the tags that it does not know, and a missing field
-//! has its default value. A message without optional fields has the same encoding in every protocol version.
+//! Postcard identifies fields by their position, so a released message cannot gain one. A message may instead be
+//! followed by a list of tagged fields. A receiver ignores the tags that it does not know, and a missing field has its
+//! default value.
 //!
-//! To add a field, declare it with `#[serde(skip)]` and list it with a new tag in [`Message::visit`]. If a receiver must
-//! not ignore the field, also raise the result of [`Request::protocol`] for the requests that set it.
+//! To add a field, declare it with `#[serde(skip)]` and list it with a new tag in [`Message::visit`].
 
 use std::sync::Arc;
 
@@ -15,7 +14,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::atomic::BundleReply;
-use crate::blob::Blob;
+use crate::blob::{self, Blob};
 use crate::catalog::{CatalogOutcome, CatalogReply, CatalogRequest};
 use crate::consensus::{Applied, Prepared};
 use crate::error::ServeError;
@@ -24,7 +23,6 @@ use crate::layout::{LayoutReply, LayoutRequest, Update};
 use crate::pubsub::PubsubRequest;
 use crate::relay::Payload;
 use crate::rpc::{Reply, Request, Traced};
-use crate::{blob, error_code};
 
 /// The first protocol version that has optional fields.
 pub const PROTOCOL: u8 = 4;
@@ -279,15 +277,11 @@ impl Message for Reply {
     }
 }
 
-/// Returns the bytes that must follow a message on a connection with this protocol version. They are usually empty. The
-/// message is not changed.
-pub fn trailer(message: &mut impl Message, protocol: u8) -> Bytes {
+/// Returns the bytes that must follow a message. They are usually empty. The message is not changed.
+pub fn trailer(message: &mut impl Message, _protocol: u8) -> Bytes {
     let mut fields = Fields { list: Vec::new(), is_decoding: false };
-    if protocol < PROTOCOL || message.visit(&mut fields).is_err() {
+    if message.visit(&mut fields).is_err() {
         return Bytes::new();
-    }
-    if protocol < error_code::PROTOCOL {
-        fields.list.retain(|field| field.tag != ERROR_CODES);
     }
     if fields.list.is_empty() { Bytes::new() } else { blob::encode(&fields.list).0 }
 }
@@ -367,18 +361,16 @@ mod tests {
     }
 
     #[test]
-    fn fields_reach_only_peers_that_know_them() {
+    fn fields_follow_the_message() {
         let mut message = proposals(Some(7));
-        for (protocol, expected) in [(PROTOCOL, proposals(Some(7))), (PROTOCOL - 1, proposals(None))] {
-            let trailer = trailer(&mut message, protocol);
-            assert_eq!(decode::<Traced>(&frame(&message, &trailer)).unwrap(), expected);
-        }
-        assert_eq!(hex(&message), hex(&proposals(None)), "the positional part is that of protocol 3");
+        let fields = trailer(&mut message, PROTOCOL);
+        assert_eq!(decode::<Traced>(&frame(&message, &fields)).unwrap(), proposals(Some(7)));
+        assert_eq!(decode::<Traced>(&frame(&message, &[])).unwrap(), proposals(None));
         assert!(trailer(&mut proposals(None), PROTOCOL).is_empty());
     }
 
     #[test]
-    fn page_of_keys_can_be_requested_from_older_peers() {
+    fn keys_only_is_an_optional_field() {
         let request = |keys_only| {
             let partition = Partitions::new(16).unwrap().nth(0);
             let page = PageRequest { partition, prefix: Blob::copy(b"p"), after: None, limit: 1 };
@@ -390,7 +382,6 @@ mod tests {
         assert_eq!(trailer[..], [1, 18, 0, 1, 1]);
         assert_eq!(decode::<Traced>(&frame(&message, &trailer)).unwrap(), message);
         assert_eq!(hex(&message), hex(&request(false)), "a peer that ignores the field sees a request for records");
-        assert_eq!(message.request.protocol(), request(false).request.protocol());
     }
 
     #[test]
@@ -406,15 +397,14 @@ mod tests {
             Err(ServeError::unavailable(misleading)),
             Err(ServeError::Quorum(Box::new(quorum))),
         ]);
-        let trailer = trailer(&mut reply, error_code::PROTOCOL);
+        let trailer = trailer(&mut reply, PROTOCOL);
         assert_eq!(decode::<Reply>(&frame(&reply, &trailer)).unwrap(), reply);
     }
 
     #[test]
     fn missing_or_unknown_error_code_is_derived() {
         let mut reply = Reply::Error(ServeError::over_quota("x"));
-        assert_eq!(trailer(&mut reply, error_code::PROTOCOL)[..], [1, 15, 0, 3, 1, 1, 3]);
-        assert!(trailer(&mut reply, error_code::PROTOCOL - 1).is_empty());
+        assert_eq!(trailer(&mut reply, PROTOCOL)[..], [1, 15, 0, 3, 1, 1, 3]);
         for trailer in [&[][..], &[1, 15, 0, 3, 1, 1, 99]] {
             assert_eq!(decode::<Reply>(&frame(&reply, trailer)).unwrap(), reply);
         }

@@ -48,7 +48,6 @@ pub struct Hello {
     /// The cluster's name. Members of another cluster are rejected.
     pub cluster: ClusterName,
     /// The ID of the current run of the sender's process.
-    #[serde(rename = "boot")]
     pub process_id: u64,
     /// The address and port at which the sender receives gossip datagrams.
     pub gossip: String,

@@ -93,8 +93,16 @@ pub struct LayoutStatus {
     pub version: u64,
     /// The ownership change in progress, if any.
     pub change: Option<ChangeStatus>,
-    /// Always empty. Before 0.5.0, it had a warning for each replication factor that was changed at run time.
-    pub overruled: Vec<String>,
+    /// An empty list, which 0.5.0 expects at this position of the encoding.
+    padding: Vec<String>,
+}
+
+impl LayoutStatus {
+    /// Returns a summary with these fields.
+    #[doc(hidden)]
+    pub fn new(version: u64, change: Option<ChangeStatus>) -> Self {
+        Self { version, change, padding: Vec::new() }
+    }
 }
 
 /// A summary of an ownership change.

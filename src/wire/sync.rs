@@ -34,7 +34,6 @@ pub enum RootVerdict {
     /// The trees differ.
     Differs,
     /// The responder has not built the tree yet, or is busy with this partition.
-    #[serde(rename = "Later")]
     NotReady,
     /// The responder does not own this tree.
     NotOwner,
@@ -62,7 +61,6 @@ pub struct RecordsRequest {
     pub until: Option<Blob>,
     /// The records that the caller holds in these leaves and this key range. Each record is given as a pair of key hash
     /// and record digest.
-    #[serde(rename = "held")]
     pub digests: Vec<(u64, u64)>,
 }
 

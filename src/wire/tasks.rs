@@ -11,7 +11,6 @@ pub struct TasksRequest {
     /// The operation to perform.
     pub order: TaskOrder,
     /// Whether the node forwards the request to all connected nodes, including non-members, and merges their replies.
-    #[serde(rename = "everywhere")]
     pub all_nodes: bool,
 }
 

@@ -75,7 +75,7 @@ pub(crate) async fn confirm_copies(client: &Client, namespace: &Namespace, n: u8
     }
     match client.change_layout(change, SafetyOverride::Nothing).await {
         Ok(_) => Ok(true),
-        // Another request was first, or the node runs a release that records no choices.
+        // Another request was first, or the node runs 0.5.0, which records no choices.
         Err(ClientError::Rejected(ServeError::Invalid(reason))) if reason == unchanged.to_string() => Ok(false),
         Err(error) => Err(error.into()),
     }

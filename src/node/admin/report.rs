@@ -110,7 +110,7 @@ fn layout(layout: &LayoutStatus) -> Value {
             "copies_left": change.copies_left,
         })
     });
-    json!({"version": layout.version, "change": change, "overruled": layout.overruled})
+    json!({"version": layout.version, "change": change})
 }
 
 /// Converts a node's anti-entropy status to JSON.

@@ -105,7 +105,7 @@ async fn query_member(peers: &Peers, node: NodeId, request: ExamineRequest) -> R
     }
 }
 
-/// Returns the recent load of each member that responds. A member of an older release cannot report its load.
+/// Returns the recent load of each member that responds.
 pub(crate) async fn loads(core: &Core) -> Arc<BTreeMap<NodeName, NodeLoad>> {
     core.reports.loads.get_or_refresh(HEALTH_MAX_AGE, Box::pin(collect_loads(core))).await
 }
