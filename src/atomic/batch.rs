@@ -549,7 +549,7 @@ impl BatchRunner {
                     self.waiters.wake_all();
                 }
                 // Before-images can be stored only for a snapshot that has been chosen.
-                if matches!(transaction, Transaction::StartSnapshot | Transaction::KeepSnapshot(None)) {
+                if matches!(transaction, Transaction::StartSnapshot) {
                     self.is_closed = true;
                 }
                 draft.release_after(0);

@@ -154,10 +154,7 @@ impl Delivery {
         }
         let elector = self.elector(place);
         let Some(term) = bundle.term else {
-            if elector.is_upgrading() {
-                return self.run_here(&elector, bundle, deadline).await;
-            }
-            // The sender runs release 0.4.0, or believes that an owner does, so this node finds the sequencer for it.
+            // The sender has named no sequencer, so this node finds it.
             let was_repeated = bundle.is_repeated;
             return match Box::pin(self.deliver(place, &mut bundle, deadline)).await {
                 // The sender would withdraw the command without a record, which does not stop the first attempt.
@@ -174,7 +171,7 @@ impl Delivery {
         let Some(term) = elector.term().filter(|current| current.sequencer == term.sequencer) else {
             return Err(replaced());
         };
-        let route = Route { hop: term.sequencer, term: Some(term) };
+        let route = Route { hop: term.sequencer, term };
         if route.hop == self.coordinator.id {
             return self.attempt(&elector, route, bundle, deadline).await;
         }
@@ -201,7 +198,7 @@ impl Delivery {
         mut bundle: Bundle,
         deadline: Instant,
     ) -> Result<BundleReply, ServeError> {
-        bundle.term = route.term;
+        bundle.term = Some(route.term);
         let is_long_poll = bundle.is_poll();
         let response = async {
             if route.hop == self.coordinator.id {
@@ -213,7 +210,7 @@ impl Delivery {
         tokio::select! {
             biased;
             result = Box::pin(response) => result,
-            () = elector.watch(route, is_long_poll) => Err(no_response(&self.coordinator.view(), route.sequencer())),
+            () = elector.watch(route, is_long_poll) => Err(no_response(&self.coordinator.view(), route.term.sequencer)),
         }
     }
 
@@ -224,7 +221,7 @@ impl Delivery {
         let view = coordinator.view();
         let options = CallOptions { trace: trace_id(&bundle), deadline, layout: Some(view.version()) };
         match coordinator.peers.request(node, rpc::Request::Bundle(bundle), options).await {
-            Ok(Reply::Bundle(reply)) => Ok(charge_reply(&coordinator.reply_memory, reply.into_plain())),
+            Ok(Reply::Bundle(reply)) => Ok(charge_reply(&coordinator.reply_memory, reply)),
             Ok(Reply::Error(error)) => Err(error),
             Ok(other) => Err(sequencer_error(&view, node, unexpected(other))),
             Err(error) => Err(sequencer_error(&view, node, error)),

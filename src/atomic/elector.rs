@@ -29,9 +29,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::election::{Election, Poll, Vote, offers_to_resign};
-use crate::probe::Probe;
 use crate::storage::Place;
-use crate::upgrade;
 
 /// The time between the probes for a long poll. There may be thousands of these requests.
 const LONG_POLL_PROBE_INTERVAL: Duration = Duration::from_millis(600);
@@ -47,14 +45,8 @@ const RETRANSMISSION_DELAY: Duration = Duration::from_secs(1);
 pub(super) struct Route {
     /// The sequencer, or an owner that passes the bundle on to it.
     pub(super) hop: NodeId,
-    /// The term of the sequencer. There is none during an [`upgrade`].
-    pub(super) term: Option<Term>,
-}
-
-impl Route {
-    pub(super) fn sequencer(self) -> NodeId {
-        self.term.map_or(self.hop, |term| term.sequencer)
-    }
+    /// The term of the sequencer.
+    pub(super) term: Term,
 }
 
 /// The quality of the link to a node, best first.
@@ -109,14 +101,9 @@ impl Elector {
         self.term().map(|term| term.sequencer)
     }
 
-    /// Checks whether the owners cannot hold an election, because one of them runs release 0.4.0.
-    pub(super) fn is_upgrading(&self) -> bool {
-        upgrade::has_old_owner(&self.coordinator, &self.owners())
-    }
-
     /// Checks whether this node may run batches.
     pub(super) fn is_sequencer(&self) -> bool {
-        self.sequencer() == Some(self.coordinator.id) || self.is_upgrading()
+        self.sequencer() == Some(self.coordinator.id)
     }
 
     /// Follows the term in a message, unless this node knows a greater one.
@@ -140,9 +127,6 @@ impl Elector {
     /// Returns the route for a bundle, or `None` if only a [poll](Self::poll) can find one.
     pub(super) fn route(&self) -> Option<Route> {
         let owners = self.owners();
-        if upgrade::has_old_owner(&self.coordinator, &owners) {
-            return upgrade::sequencer(&self.coordinator, &owners).map(|hop| Route { hop, term: None });
-        }
         let election = *self.election.lock();
         let term = election.term().filter(|term| owners.contains(&term.sequencer))?;
 
@@ -154,9 +138,9 @@ impl Elector {
             self.link_quality(term.sequencer)
         };
         match election.relay() {
-            Some(relay) if self.link_quality(relay) < direct => Some(Route { hop: relay, term: Some(term) }),
+            Some(relay) if self.link_quality(relay) < direct => Some(Route { hop: relay, term }),
             _ if direct == LinkQuality::Down => None,
-            _ => Some(Route { hop: term.sequencer, term: Some(term) }),
+            _ => Some(Route { hop: term.sequencer, term }),
         }
     }
 
@@ -201,7 +185,7 @@ impl Elector {
     }
 
     fn is_replaced(&self, route: Route) -> bool {
-        route.term.is_some_and(|term| self.sequencer() != Some(term.sequencer))
+        self.sequencer() != Some(route.term.sequencer)
     }
 
     /// Checks whether a bundle should stop waiting at the first node of its route, although the sequencer is the same.
@@ -213,12 +197,6 @@ impl Elector {
 
     /// Probes the first node of a route, and polls the owners if that node is silent or slow.
     async fn check(self: &Arc<Self>, route: Route) {
-        if route.term.is_none() {
-            if upgrade::probe(&self.coordinator, route.hop).await == Probed::Silent {
-                self.changed.notify_waiters();
-            }
-            return;
-        }
         let is_suspect = match self.probe(route.hop).await {
             Probed::Silent => true,
             Probed::Busy => false,
@@ -240,16 +218,12 @@ impl Elector {
 
     /// Checks whether the current route uses other nodes than `failed`.
     pub(super) fn has_other_route(&self, failed: Option<Route>) -> bool {
-        let nodes_of = |route: Route| (route.hop, route.sequencer());
+        let nodes_of = |route: Route| (route.hop, route.term.sequencer);
         self.route().is_some_and(|route| Some(nodes_of(route)) != failed.map(nodes_of))
     }
 
     /// Polls the owners after a bundle has failed, unless another route is known first. Returns the poll if it has ended.
     pub(super) async fn find_other_route(self: &Arc<Self>, failed: Option<Route>) -> Option<Arc<PollResult>> {
-        if let Some(Route { hop, term: None }) = failed {
-            upgrade::leave(&self.coordinator, hop);
-            return None;
-        }
         let found = async {
             loop {
                 let changed = self.changed.notified();
@@ -262,20 +236,17 @@ impl Elector {
         tokio::select! {
             biased;
             () = found => None,
-            poll = self.poll() => poll,
+            poll = self.poll() => Some(poll),
         }
     }
 
     /// Asks the owners whether the sequencer still works, and replaces it if they agree that it does not. Concurrent
-    /// callers share one poll. Returns `None` during an upgrade.
-    pub(super) async fn poll(self: &Arc<Self>) -> Option<Arc<PollResult>> {
-        if self.is_upgrading() {
-            return None;
-        }
+    /// callers share one poll.
+    pub(super) async fn poll(self: &Arc<Self>) -> Arc<PollResult> {
         let called = Instant::now();
         let mut latest = self.latest_poll.lock().await;
         if let Some(result) = latest.as_ref().filter(|result| result.ended > called) {
-            return Some(result.clone());
+            return result.clone();
         }
 
         let result = Arc::new(self.collect_votes().await);
@@ -289,7 +260,7 @@ impl Elector {
         }
         *latest = Some(result.clone());
         self.changed.notify_waiters();
-        Some(result)
+        result
     }
 
     async fn collect_votes(&self) -> PollResult {
@@ -395,20 +366,21 @@ impl Elector {
         if node == coordinator.id {
             return Probed::Responded(self.delay());
         }
-        if coordinator.peer(node).runs_release_0_4() {
-            return upgrade::probe(coordinator, node).await;
-        }
-        let probe = Probe::start(coordinator, node);
+        let activity = coordinator.peer(node).activity();
         let options = CallOptions::internal(probe_interval(coordinator, node));
         if let Ok(report) = self.query(node, None, options).await {
             return Probed::Responded(report.delay);
         }
 
-        // Link activity or a long batch explains a timeout, but no other failure.
+        // A large transfer on a slow link or a long batch explains a timeout, but no other failure.
         let has_timed_out = coordinator.peer(node).is_connected() && options.deadline <= Instant::now();
         let runs_long_batch = self.is_busy() && self.sequencer() == Some(node);
-        let is_busy = has_timed_out && (probe.has_link_activity() || runs_long_batch);
-        probe.fail(is_busy)
+        let has_link_activity = coordinator.peer(node).activity() > activity;
+        if has_timed_out && (has_link_activity || runs_long_batch) {
+            return Probed::Busy;
+        }
+        coordinator.peers.mark_silent(node);
+        Probed::Silent
     }
 
     /// Checks whether a node responds to this node or to another owner.
@@ -503,9 +475,6 @@ impl Elector {
 
     /// Exchanges terms with the other owners in the background.
     pub(super) fn announce(self: &Arc<Self>) {
-        if self.is_upgrading() {
-            return;
-        }
         let elector = self.clone();
         self.coordinator.env.spawn("atomic-announce", async move {
             let coordinator = &elector.coordinator;

@@ -39,8 +39,6 @@ pub(super) struct Environment {
     pub(super) now_ms: u64,
     pub(super) ttl_start_ms: u64,
     pub(super) default_expiry: Option<u64>,
-    /// Whether a snapshot may start while the keys of a `FLUSHDB` have records. Release 0.4.0 would back those keys up.
-    pub(super) may_snapshot_after_flush: bool,
     pub(super) stored_bytes: StoredBytes,
     pub(super) reply_memory: Arc<RecordMemory>,
 }
@@ -112,10 +110,7 @@ impl Environment {
                 Ok(Output::Done)
             }
             Transaction::StartSnapshot => self.start_snapshot(),
-            Transaction::KeepSnapshot(None) => {
-                self.draft.lock().batch.header.snapshots.clear();
-                self.start_snapshot()
-            }
+            Transaction::KeepSnapshot(None) => Err(ServeError::Invalid("the request names no snapshot".to_owned())),
             Transaction::KeepSnapshot(Some(number)) => self.keep_snapshot(*number),
             Transaction::EndSnapshot(number) => {
                 self.draft.lock().batch.header.snapshots.retain(|snapshot| snapshot.number != *number);
@@ -333,7 +328,8 @@ impl Environment {
     fn start_snapshot(&self) -> Outcome {
         let draft = &mut *self.draft.lock();
         leases::check_unlocked(&draft.batch.header)?;
-        if draft.batch.header.flush_number().is_some() && !self.may_snapshot_after_flush {
+        // The caller retries once the lease of the `FLUSHDB` has been chosen.
+        if draft.batch.header.flush_number().is_some() && draft.register.header.flush_number().is_none() {
             return Err(flushed::in_progress());
         }
         if draft.batch.header.snapshots.len() >= limits::ATOMIC_SNAPSHOTS_MAX {

@@ -59,7 +59,7 @@ impl Flushed {
     }
 }
 
-/// Returns the error for a snapshot that would include the records of deleted keys.
+/// Returns the error for a snapshot that would start in the same batch as a `FLUSHDB`.
 pub(super) fn in_progress() -> ServeError {
     ServeError::Unavailable("the records of a FLUSHDB are still being deleted; try again later".to_owned())
 }

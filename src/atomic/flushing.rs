@@ -32,8 +32,7 @@ impl AtomicNamespaces {
         deadline: Instant,
     ) -> Result<Flushed, ServeError> {
         let mut flushed = self.find_flushed(namespace, deadline).await?;
-        // Without the list, the scan reads every bucket. The request fails if the lease has just ended, or if the
-        // sequencer runs release 0.4.0.
+        // Without the list, the scan reads every bucket. The request fails if the lease has just ended.
         if let Some(lease) = flushed.number
             && let Ok(Output::Reply(list)) = self.submit(namespace, Transaction::StartClearing(lease), deadline).await
             && let Ok(keys) = blob::decode::<Vec<Blob>>(&list.0)

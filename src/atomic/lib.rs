@@ -4,8 +4,7 @@
 //! A transaction takes this path:
 //!
 //! 1. `sessions` queues it on the node of its client, and `delivery` sends it to an owner as part of a bundle.
-//!    The `elector` finds that owner, by the rules of the `election` or those for an `upgrade`, and checks
-//!    it with a `probe`.
+//!    The `elector` finds that owner, by the rules of the `election`.
 //! 2. That owner's `sequencer` runs the waiting bundles as a `batch`. `execute` runs one transaction on the
 //!    `draft` and its `listing`s. Blocking commands stay among the `waiters`, where `renewal` and `parking`
 //!    keep them alive.
@@ -42,7 +41,6 @@ mod memory;
 mod native;
 mod notifications;
 mod parking;
-mod probe;
 mod register;
 mod renewal;
 mod request;
@@ -51,10 +49,10 @@ mod sessions;
 mod space;
 mod staging;
 mod storage;
+mod submitter;
 mod sweep;
 #[cfg(test)]
 mod tests;
-mod upgrade;
 mod waiters;
 
 use std::sync::Arc;
@@ -64,8 +62,8 @@ use dynamomini_coordinator::Coordinator;
 pub use eviction::Eviction;
 pub use sessions::AtomicNamespaces;
 pub use staging::serve as serve_staged;
+pub use submitter::submitter;
 use tokio::sync::mpsc;
-pub use upgrade::submitter;
 
 /// Creates a node's handle to the atomic namespaces, and starts its background jobs.
 pub fn start(coordinator: &Arc<Coordinator>) -> Arc<AtomicNamespaces> {

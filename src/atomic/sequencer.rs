@@ -480,7 +480,8 @@ impl Sequencer {
 
     /// Checks whether the batch's changes should go into a staged record.
     fn should_stage(&self, storage: &Storage, space: Space) -> bool {
-        // An owner without memory may reject the new key of the record, whereas it has the register already.
+        // A staged record needs a new key, which an owner that is short of space may reject. The register's key
+        // already exists, so the changes stay in the register in that case.
         exceeds_register(storage, self.draft.batch.changes.bytes()) && space == Space::Available
     }
 
@@ -601,16 +602,12 @@ impl Sequencer {
         self.runner.responsive.insert(coordinator.id, true);
 
         let default_expiry = policy.ttl.map(|ttl| time.latest_ms.saturating_add(millis(ttl)));
-        let has_flush = self.draft.register.header.flush_number().is_some();
-        let may_snapshot_after_flush =
-            has_flush && view.others().all(|member| coordinator.peer(member).is_newer_than_0_4());
         Ok(Environment {
             draft: self.lent_draft.clone(),
             interpreter: coordinator.interpreter.get().cloned(),
             now_ms,
             ttl_start_ms: time.latest_ms,
             default_expiry,
-            may_snapshot_after_flush,
             stored_bytes: self.stored_bytes.clone(),
             reply_memory: coordinator.reply_memory.clone(),
         })
@@ -788,7 +785,8 @@ impl Sequencer {
         self.completeness.on_applied(local_ack);
         let draft = &mut self.draft;
         draft.mark_applied(&applied);
-        // The task has taken all changes of the register. It has thus unpacked the record, unless it is older.
+        // The task stored all changes that the register had when it started. They include the whole staged record,
+        // unless that record was chosen later, in which case all applied changes have lower numbers.
         if draft
             .register
             .reference

@@ -235,7 +235,7 @@ impl AtomicNamespaces {
         Ok(self.delivery.elector(&place).serve(query).await)
     }
 
-    /// Checks whether a sender that runs release 0.4.0 should keep waiting for this node.
+    /// Checks whether the sender of a bundle should keep waiting for this node.
     pub fn is_progressing(&self, bundle: &BundleId) -> bool {
         let Ok(place) = self.with_outbox(&bundle.namespace, |outbox| outbox.place.clone()) else { return false };
         let elector = self.delivery.elector(&place);

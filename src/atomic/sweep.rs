@@ -361,7 +361,7 @@ async fn reduce_backlog(atomic: &Arc<AtomicNamespaces>, place: &Place, root_key:
     Ok(())
 }
 
-/// Frees the pages that cannot be found through a root, such as those that a restore of release 0.3.0 has left behind.
+/// Frees the pages that cannot be found through a root, such as those that an interrupted restore by release 0.3.0 has stored.
 /// They are rare and pages are most of the data, so each sweep examines only a part of a large namespace.
 ///
 /// Returns the count of page writes at the start of the search, if the search has ended without finding such a page.

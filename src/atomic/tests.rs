@@ -101,7 +101,6 @@ impl Fixture {
             now_ms: 1_000,
             ttl_start_ms: 1_000,
             default_expiry: None,
-            may_snapshot_after_flush: false,
             stored_bytes: Arc::new(|key: &[u8]| if key.starts_with(b"bulk") { BULK_BYTES } else { 0 }),
             reply_memory: RecordMemory::for_rounds(Arc::default()),
         };
@@ -336,18 +335,13 @@ async fn failure_is_uncertain_only_for_bundles_that_ran() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn snapshot_after_flush_needs_upgraded_members() {
+async fn snapshot_starts_during_a_flush() {
     let mut fixture = Fixture::new();
     let lease = Lease { number: 0, active_ms: 0, state: LeaseState::Flushing };
     fixture.environment.draft.lock().register.header.leases.push(lease);
-    let start = |session| Bundle { transactions: vec![(Transaction::StartSnapshot, 0)], ..bundle(session, &[]) };
-    let outcomes = |reply: Result<BundleReply, ServeError>| match reply.unwrap() {
-        BundleReply::Done(outcomes) => outcomes,
-        other => panic!("{other:?}"),
-    };
-    assert_eq!(outcomes(fixture.send(start(1))), [Err(crate::flushed::in_progress())]);
-    fixture.environment.may_snapshot_after_flush = true;
-    assert!(outcomes(fixture.send(start(2)))[0].is_ok());
+    let start = Bundle { transactions: vec![(Transaction::StartSnapshot, 0)], ..bundle(1, &[]) };
+    let Ok(BundleReply::Done(outcomes)) = fixture.send(start) else { panic!("the bundle has failed") };
+    assert!(matches!(outcomes[..], [Ok(Output::Number(_))]));
 }
 
 #[tokio::test(start_paused = true)]

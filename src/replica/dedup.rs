@@ -24,8 +24,7 @@
 //!    such owners have lost their disks or no longer own the key.
 //!
 //! A write can be replaced before its retry marker arrives. To cover that gap, the request ID of *every* replaced write
-//! stays in memory for a limited time, whether or not the write was retried. These in-memory IDs are also the only
-//! protection against duplicates from clients and nodes of release 0.1.0, which have no retry flag.
+//! stays in memory for a limited time, whether or not the write was retried.
 //!
 //! # Why no write is lost
 //!

@@ -1,4 +1,4 @@
-//! The messages of atomic namespaces (see `docs/design/atomic.md`). All need at least protocol 4.
+//! The messages of atomic namespaces (see `docs/design/atomic.md`).
 
 use std::ops::Range;
 use std::time::Duration;
@@ -14,8 +14,7 @@ use crate::consensus::{KeyCommand, Write};
 use crate::election::Term;
 use crate::error::ServeError;
 use crate::load::{Lease, LeaseState, LoadRecord, LoadStep, Restore};
-use crate::pubsub::COMMITTED_PROTOCOL;
-use crate::{blob, error, load};
+use crate::{blob, error};
 
 /// Transactions that a node sends to the sequencer of their namespace, which runs them in order.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -39,7 +38,7 @@ pub struct Bundle {
     /// largest output that a transaction may have without being withheld.
     #[serde(skip)]
     pub output_max: Option<usize>,
-    /// The term of the sequencer for which the bundle is meant. It is absent if the sender or an owner runs release 0.4.0.
+    /// The term of the sequencer for which the bundle is meant. It is set for each attempt.
     #[serde(skip)]
     pub term: Option<Term>,
 }
@@ -74,17 +73,7 @@ impl Bundle {
 
     /// Returns the earliest protocol version that has all of the transactions.
     pub fn protocol(&self) -> u8 {
-        use Transaction::{AcquireLease, Clear, Evict, Expire, Load, StartClearing, StartSnapshot};
-        let needs_leases = |(transaction, _): &(Transaction, u64)| {
-            matches!(transaction, StartSnapshot | AcquireLease | Load(..) | StartClearing(_) | Clear { .. })
-        };
-        if self.wait_step().is_some() {
-            return WaitStep::PROTOCOL;
-        }
-        if self.transactions.iter().any(|(transaction, _)| matches!(transaction, Expire(_) | Evict(..))) {
-            return COMMITTED_PROTOCOL;
-        }
-        if self.transactions.iter().any(needs_leases) { load::PROTOCOL } else { 4 }
+        5
     }
 
     /// Returns the step if the bundle consists of a [`Transaction::Wait`].
@@ -138,11 +127,6 @@ pub enum WaitStep {
     Withdraw,
 }
 
-impl WaitStep {
-    /// The first protocol version that has these steps.
-    pub const PROTOCOL: u8 = 5;
-}
-
 /// A command that no longer waits under its lease.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct EndedWait {
@@ -185,9 +169,9 @@ pub enum Transaction {
     FreePages(Blob),
     /// Deletes an internal record if it still has this version.
     Forget(Blob, u64),
-    /// Extends the snapshot with this number. `None` starts a snapshot and ends all others. Release 0.4.0 sends that
-    /// while it believes that a member runs 0.3.0. An extension returns the number of a `FLUSHDB` whose keys the snapshot
-    /// [must omit](RegisterHeader::flush_before), or else the snapshot's own number.
+    /// Extends the snapshot with this number. Returns the number of a `FLUSHDB` whose keys the snapshot
+    /// [must omit](RegisterHeader::flush_before), or else the snapshot's own number. `None` is invalid; 0.5.0 needs the
+    /// encoding of an `Option`.
     KeepSnapshot(Option<u64>),
     /// Ends the snapshot with this number.
     EndSnapshot(u64),
@@ -204,7 +188,7 @@ pub enum Transaction {
     /// Like `Flush`, for the restore with this lease. Returns the prefix of the keys to delete, unless none are left.
     ///
     /// With the lease of a `FLUSHDB`, returns the encoded list of the live keys, if the sequencer knows them and they are
-    /// few. Release 0.4.0 rejects such a lease.
+    /// few.
     StartClearing(u64),
     /// Deletes records that a restore replaces, or that a `FLUSHDB` has left.
     Clear {
@@ -247,7 +231,6 @@ impl Transaction {
             Self::KeyCommand(..)
             | Self::Put(..)
             | Self::Evict(..)
-            | Self::KeepSnapshot(None)
             | Self::Restore(..)
             | Self::StartSnapshot
             | Self::AcquireLease => true,
@@ -256,7 +239,7 @@ impl Transaction {
             | Self::Flush
             | Self::FreePages(_)
             | Self::Forget(..)
-            | Self::KeepSnapshot(Some(_))
+            | Self::KeepSnapshot(_)
             | Self::EndSnapshot(_)
             | Self::GetBefore(..)
             | Self::Load(..)
@@ -366,15 +349,6 @@ impl BundleReply {
             Self::Waiting | Self::Leased(_) | Self::Accepted | Self::Unknown => 0,
         }
     }
-
-    /// Replaces [`Self::Recorded`] with [`Self::Done`].
-    #[must_use]
-    pub fn into_plain(self) -> Self {
-        match self {
-            Self::Recorded(outcomes) => Self::Done(outcomes),
-            other => other,
-        }
-    }
 }
 
 /// A register's reference to the staged record that holds the changes of one batch.
@@ -395,7 +369,7 @@ impl Reference {
     }
 }
 
-/// A sequencer's request to another owner about a staged record. It needs protocol 5.
+/// A sequencer's request to another owner about a staged record.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct StagedRequest {
     /// The atomic namespace.

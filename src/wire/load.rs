@@ -4,9 +4,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::blob::Blob;
 
-/// The first protocol version that has leases and concurrent snapshots.
-pub const PROTOCOL: u8 = 5;
-
 /// A lease in the register of a namespace. It has ended once the register no longer lists it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Lease {

@@ -10,7 +10,7 @@ use crate::recovery::awaited::is_given_up;
 /// promises while that is blocked.
 pub fn tasks(repairer: &Repairer) -> Vec<Task> {
     let name = repairer.own_name();
-    // Older releases could not decode another kind of task.
+    // 0.5.0 cannot decode a new `TaskKind`, so recovery is reported as a repair.
     let task = |id: &str, what: &str, waits_for: Vec<String>| Task {
         id: format!("{id}-{name}"),
         kind: TaskKind::Repair,
