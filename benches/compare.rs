@@ -21,16 +21,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dynamomini::common::env::Env;
-use dynamomini::model::hash::ClusterHash;
-use dynamomini::model::record;
-use dynamomini::model::version::{Actor, Context, NewVersion, RequestId, Siblings, Stamp};
-use dynamomini::node::Node;
-use dynamomini::replication::merkle::PeerDigests;
-use dynamomini::storage::{Durability, Engine, Mutation, StorageKey, StoreConfig};
 use dynamomini::types::{Bucket, Copies, Epoch, Namespace, NamespacePolicy, NodeId, Partitions};
-use dynamomini::wire::rpc::Request;
-use dynamomini::wire::sync::{RecordsRequest, SyncStatus, TreeId};
+use dynamomini_common::env::Env;
+use dynamomini_model::hash::ClusterHash;
+use dynamomini_model::record;
+use dynamomini_model::version::{Actor, Context, NewVersion, RequestId, Siblings, Stamp};
+use dynamomini_node::Node;
+use dynamomini_replica::merkle::PeerDigests;
+use dynamomini_storage::{Durability, Engine, Mutation, StorageKey, StoreConfig};
+use dynamomini_wire::rpc::Request;
+use dynamomini_wire::sync::{RecordsRequest, SyncStatus, TreeId};
 use tokio::time::{sleep, timeout};
 
 use crate::nodes::{BenchCluster, TIMEOUT};

@@ -18,7 +18,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use dynamomini::client::{Client, ClientMetrics, Hedging, PutOptions};
-use dynamomini::net::{TlsFiles, TlsMaterial};
+use dynamomini_transport::{TlsFiles, TlsMaterial};
 use futures_util::future::{Either, select};
 use futures_util::{StreamExt, stream};
 use rustix::process::{Pid, Signal, kill_process};

@@ -12,7 +12,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use dynamomini::client::Client;
-use dynamomini::net::{TlsFiles, TlsMaterial};
+use dynamomini_transport::{TlsFiles, TlsMaterial};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 

@@ -13,9 +13,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes};
-use dynamomini::common::env::Env;
-use dynamomini::net::tls::ring_provider;
-use dynamomini::net::{
+use dynamomini_common::env::Env;
+use dynamomini_transport::tls::ring_provider;
+use dynamomini_transport::{
     BindConfig, Connection, Endpoint, EndpointKeys, Expect, Handler, Incoming, PemFile, Socket, TlsMaterial,
     TransportSettings,
 };

@@ -10,9 +10,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
-use dynamomini::common::env::Env;
-use dynamomini::storage::{Durability, Engine, Mutation, RedisConfig, StorageKey, StoreConfig, StoreIdentity};
 use dynamomini::types::{Bucket, ClusterName, NodeName, Partitions};
+use dynamomini_common::env::Env;
+use dynamomini_storage::{Durability, Engine, Mutation, RedisConfig, StorageKey, StoreConfig, StoreIdentity};
 use tokio::time::Instant;
 
 const PARTITIONS: u32 = 64;

@@ -8,9 +8,9 @@
 use std::time::Instant;
 
 use bytes::Bytes;
-use dynamomini::model::hash::ClusterHash;
-use dynamomini::replication::merkle::{Forest, ScannedRecord, TreeChange};
 use dynamomini::types::{ClusterName, Copies, Epoch, Partitions};
+use dynamomini_model::hash::ClusterHash;
+use dynamomini_replica::merkle::{Forest, ScannedRecord, TreeChange};
 
 const RECORDS: u32 = 1_000_000;
 const PARTITIONS: u32 = 1024;

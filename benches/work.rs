@@ -31,8 +31,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{Client, PutOptions};
-use dynamomini::storage::Durability;
 use dynamomini::types::Partitions;
+use dynamomini_storage::Durability;
 use futures_util::future::join_all;
 use serde_json::Value;
 

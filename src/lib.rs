@@ -43,137 +43,70 @@
 //! | Monitor the client | [`Client::metrics`](client::Client::metrics), and `tracing` [spans](client#observability) |
 //! | Inspect and administer the cluster | [`Client`](client::Client) methods and the types in [`cluster`] |
 //!
-//! A program that uses the API documented here also works with the next release. Deprecated items, and modules that are
-//! public but undocumented, may change in any release.
+//! A program that uses the API documented here also works with the next release.
 
 #![deny(missing_docs, rustdoc::private_intra_doc_links)]
 
-// This crate only exports the crates in `src` under their released paths. ARCHITECTURE.md describes those crates.
+// This crate only exports the public API of the crates in `src`. ARCHITECTURE.md describes those crates.
 
 #[cfg(feature = "client")]
 #[doc(inline)]
 pub use dynamomini_client as client;
-#[cfg(feature = "client")]
-#[doc(hidden)]
-pub use dynamomini_config as config;
-#[cfg(feature = "client")]
-#[doc(inline)]
-pub use dynamomini_transport as net;
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub use {dynamomini_backup as backup, dynamomini_cli as cli, dynamomini_daemon as daemon, dynamomini_resp as resp};
-#[doc(hidden)]
-pub use {
-    dynamomini_common as common, dynamomini_model as model, dynamomini_placement as placement, dynamomini_wire as wire,
-};
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub use {
-    dynamomini_doctor as doctor, dynamomini_membership as membership, dynamomini_node as node,
-    dynamomini_storage as storage,
-};
 
-/// The public parts of the crates that replicate data.
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod replication {
-    pub use dynamomini_coordinator::quorum;
-    pub use dynamomini_ownership as transfer;
-    pub use dynamomini_replica::merkle;
-
-    /// The limits of those crates.
-    pub mod limits {
-        pub use dynamomini_atomic::limits::*;
-        pub use dynamomini_ownership::limits::*;
-    }
+/// Names, consistency levels and namespace policies.
+pub mod types {
+    #[doc(inline)]
+    pub use dynamomini_model::types::{
+        Bucket, ClusterName, Condition, ConflictPolicy, Consistency, Copies, Epoch, EvictionPolicy, Invalid, Namespace,
+        NamespacePolicy, NamespaceUsage, NodeId, NodeName, PartitionId, Partitions, Quota, RateLimit, Site, TraceId,
+        Zone,
+    };
 }
 
-#[doc(inline)]
-pub use model::types;
-#[doc(hidden)]
-pub use {
-    common::{env, meter},
-    model::{hash, version},
-    placement::{layout, ring, view},
-};
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub use {
-    membership::{members, seal, swim},
-    model::{collection, record},
-    placement::plan,
-    replication::{merkle, quorum, transfer},
-    storage as store,
-};
-// The paths under which earlier releases exported these modules.
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub use {model::rdb, net::certs, node::admin};
-
-/// The limits of all modules.
-#[doc(hidden)]
-pub mod limits {
-    #[cfg(feature = "cli")]
-    pub use crate::backup::limits::*;
-    #[cfg(feature = "cli")]
-    pub use crate::cli::limits::*;
-    #[cfg(feature = "client")]
-    pub use crate::client::limits::*;
-    #[cfg(feature = "server")]
-    pub use crate::membership::limits::*;
-    pub use crate::model::limits::*;
-    #[cfg(feature = "client")]
-    pub use crate::net::limits::*;
-    #[cfg(feature = "server")]
-    pub use crate::node::limits::*;
-    pub use crate::placement::limits::*;
-    #[cfg(feature = "server")]
-    pub use crate::replication::limits::*;
-    #[cfg(feature = "cli")]
-    pub use crate::resp::limits::*;
-    #[cfg(feature = "server")]
-    pub use crate::storage::limits::*;
+/// The certificates and transport settings of a [`ClientBuilder`](client::ClientBuilder).
+#[cfg(feature = "client")]
+pub mod net {
+    #[doc(inline)]
+    pub use dynamomini_transport::{LinkSettings, TlsError, TlsFiles, TlsMaterial, TransportSettings};
 }
 
 /// Types for inspecting and administering a cluster through a [`Client`](client::Client).
 #[cfg(feature = "client")]
 pub mod cluster {
     #[doc(inline)]
-    pub use crate::common::meter::Distribution;
+    pub use dynamomini_common::meter::Distribution;
     #[doc(inline)]
-    pub use crate::model::version::{Actor, Dot, Stamp};
+    pub use dynamomini_model::version::{Actor, Dot, Stamp};
     #[doc(inline)]
-    pub use crate::placement::catalog::NamespaceSettings;
+    pub use dynamomini_placement::catalog::NamespaceSettings;
     #[doc(inline)]
-    pub use crate::placement::layout::{Change, ChangeError, Layout, Next, Obstacle, Placement, Report, Role, Stage};
+    pub use dynamomini_placement::layout::{
+        Change, ChangeError, Layout, Next, Obstacle, Placement, Report, Role, Stage,
+    };
     #[doc(inline)]
-    pub use crate::placement::ring::{Balance, NodeLoad, Ring, SiteSpan};
+    pub use dynamomini_placement::ring::{Balance, NodeLoad, Ring, SiteSpan};
     #[doc(inline)]
-    pub use crate::placement::site_copies::SiteCopies;
+    pub use dynamomini_placement::site_copies::SiteCopies;
     #[doc(inline)]
-    pub use crate::placement::view::{ClusterView, ViewError};
+    pub use dynamomini_placement::view::{ClusterView, ViewError};
     #[doc(inline)]
-    pub use crate::wire::catalog::{CatalogOutcome, NamespaceInfo, NamespacesReport};
-    /// The earlier name of [`KeyringCommand`].
-    #[allow(deprecated)]
-    pub use crate::wire::gossip::KeyOrder;
+    pub use dynamomini_wire::catalog::{CatalogOutcome, NamespaceInfo, NamespacesReport};
     #[doc(inline)]
-    pub use crate::wire::gossip::{KeyStatus, KeyringCommand, KeysReport, MemberState, MemberStatus, MembersReport};
+    pub use dynamomini_wire::gossip::{
+        KeyStatus, KeyringCommand, KeysReport, MemberState, MemberStatus, MembersReport,
+    };
     #[doc(inline)]
-    pub use crate::wire::hints::HintsFor;
-    /// The earlier names of [`SafetyOverride`] and [`LayoutReport`].
-    #[allow(deprecated)]
-    pub use crate::wire::layout::{Despite, Shown};
+    pub use dynamomini_wire::hints::HintsFor;
     #[doc(inline)]
-    pub use crate::wire::layout::{LayoutReport, SafetyOverride, SafetyOverride as Force};
+    pub use dynamomini_wire::layout::{LayoutReport, SafetyOverride};
     #[doc(inline)]
-    pub use crate::wire::rpc::{QuorumError, ServeError, Verb};
+    pub use dynamomini_wire::rpc::{QuorumError, ServeError, Verb};
     #[doc(inline)]
-    pub use crate::wire::status::{ChangeStatus, LayoutStatus, NodeStatus, PeerStatus, ProcessUsage};
+    pub use dynamomini_wire::status::{ChangeStatus, LayoutStatus, NodeStatus, PeerStatus, ProcessUsage};
     #[doc(inline)]
-    pub use crate::wire::sync::{PeerSync, RepairProgress, RepairRequest, SyncStatus, TreeAge, TreeId};
+    pub use dynamomini_wire::sync::{PeerSync, RepairProgress, RepairRequest, SyncStatus, TreeAge, TreeId};
     #[doc(inline)]
-    pub use crate::wire::tasks::{Task, TaskKind, TaskOrder, TaskState, TasksReport};
+    pub use dynamomini_wire::tasks::{Task, TaskKind, TaskOrder, TaskState, TasksReport};
 }
 
 /// Compiles the examples in the client manual as doctests.

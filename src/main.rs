@@ -1,9 +1,9 @@
 //! The `dynamomini` program. It parses the arguments, runs the subcommand and sets the exit status. Everything else is
-//! in the library.
+//! in the crate `cli`.
 
 use std::process::ExitCode;
 
-use dynamomini::cli::Cli;
+use dynamomini_cli::Cli;
 use mimalloc::MiMalloc;
 
 /// Uses mimalloc, because requests make many allocations, and memory is often freed by a different thread than the one

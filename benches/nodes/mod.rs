@@ -10,20 +10,20 @@ use std::net::UdpSocket;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use dynamomini::common::env::Env;
-use dynamomini::limits;
-use dynamomini::membership::swim;
-use dynamomini::model::rate_limits::RateLimits;
-use dynamomini::net::endpoint::BindError;
-use dynamomini::net::tls::ring_provider;
-use dynamomini::net::{
+use dynamomini::types::{ClusterName, Namespace, NamespacePolicy, NodeName, Partitions, Zone};
+use dynamomini_common::env::Env;
+use dynamomini_common::limits;
+use dynamomini_membership::swim;
+use dynamomini_model::rate_limits::RateLimits;
+use dynamomini_node::{AdmissionLimits, Node, OwnershipParts, Parts, ProcessHost, Timeouts};
+use dynamomini_placement::layout::Layout;
+use dynamomini_storage::{Engine, StoreConfig, StoreIdentity};
+use dynamomini_transport::endpoint::BindError;
+use dynamomini_transport::tls::ring_provider;
+use dynamomini_transport::{
     BindConfig, Endpoint, EndpointKeys, LinkSettings, PemFile, Socket, TlsMaterial, TransportSettings,
 };
-use dynamomini::node::{AdmissionLimits, Node, OwnershipParts, Parts, ProcessHost, Timeouts};
-use dynamomini::placement::layout::Layout;
-use dynamomini::storage::{Engine, StoreConfig, StoreIdentity};
-use dynamomini::types::{ClusterName, Namespace, NamespacePolicy, NodeName, Partitions, Zone};
-use dynamomini::wire::rpc::{ClusterInfo, MemberInfo};
+use dynamomini_wire::rpc::{ClusterInfo, MemberInfo};
 
 use self::certs::Authority;
 

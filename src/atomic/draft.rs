@@ -9,15 +9,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use dynamomini_collections as collections;
 use dynamomini_common::headroom::Headroom;
 use dynamomini_common::knobs::Knob;
 use dynamomini_common::meter::quantity;
 use dynamomini_model::event_flags::{EventFlag, EventFlags};
+use dynamomini_model::internal_key;
 use dynamomini_model::internal_key::{InternalKey, PageSource};
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::NamespaceUsage;
 use dynamomini_model::version::{RequestId, Stamp};
-use dynamomini_model::{collection, internal_key};
 use dynamomini_replica::locator::KeyLocator;
 use dynamomini_replica::quota::QuotaCheck;
 use dynamomini_wire::atomic::{Entry, RegisterHeader};
@@ -550,7 +551,7 @@ impl DraftState {
         let entry = self.unless_ended(key, entry);
         match &entry.value {
             None => Some(entry.into()),
-            Some(prefix) if needs_type && !collection::is_plain_string(prefix) => {
+            Some(prefix) if needs_type && !collections::is_plain_string(prefix) => {
                 self.find(key).map(PartialEntry::from)
             }
             Some(_) => Some(PartialEntry { entry, omitted_bytes }),
@@ -826,7 +827,7 @@ impl DraftState {
 
     /// Remembers the collection that `old` refers to, unless the key's new value still does.
     fn note_orphan(&mut self, old: &Entry, new: Option<&Blob>) {
-        let root_key = |value: &Blob| collection::Header::decode(value).map(collection::Header::root_key);
+        let root_key = |value: &Blob| collections::Header::decode(value).map(collections::Header::root_key);
         let old = old.value.as_ref().and_then(root_key).filter(|old| new.and_then(root_key).as_ref() != Some(old));
         self.batch.orphans.extend(old);
     }

@@ -3,17 +3,18 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
+use dynamomini_collections as collections;
+use dynamomini_collections::{Cleanup, EncodedValue, Root};
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::env::millis;
 use dynamomini_common::knobs::Knob;
 use dynamomini_coordinator::record_memory::RecordMemory;
-use dynamomini_model::collection::{Cleanup, EncodedValue, Root};
 use dynamomini_model::event_flags::EventFlag;
+use dynamomini_model::internal_key;
 use dynamomini_model::internal_key::{InternalKey, PageSource};
 use dynamomini_model::types::Condition;
 use dynamomini_model::version::{Actor, RequestId};
-use dynamomini_model::{collection, internal_key};
 use dynamomini_wire::atomic::{Entry, Outcome, Output, Snapshot, Transaction, check_key};
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::command::{Inputs, Interpreter, KeyChange, LiveValue, Store, TransactionInputs};
@@ -142,7 +143,7 @@ impl Environment {
                 draft.batch.header.restoring_until_ms =
                     self.now_ms + millis(Knob::LeaseTime.time(limits::ATOMIC_SNAPSHOT_LEASE));
                 // If the request is repeated, the collection may have changed since its header was first written.
-                let id = |value: &[u8]| collection::Header::decode(value).map(|header| header.id);
+                let id = |value: &[u8]| collections::Header::decode(value).map(|header| header.id);
                 if id(value).is_none() || id(value) != draft.entry(key).value.and_then(|current| id(&current)) {
                     draft.put(key.0.clone(), Some(LiveValue { value: value.0.clone(), expires_at: *expires_at }), None);
                 }
@@ -193,14 +194,14 @@ impl Environment {
     /// Reads a key. A paged collection is returned as one value.
     fn get(&self, key: &Blob) -> Outcome {
         check_key(key)?;
-        let header = self.draft.get(key).and_then(|live| collection::Header::decode(&live.value));
+        let header = self.draft.get(key).and_then(|live| collections::Header::decode(&live.value));
         let entry = self.draft.lock().entry(key);
         let Some(header) = header else { return Ok(Output::Entry(entry)) };
 
         let too_large =
             |error| ServeError::Limit(format!("{error}; read it in parts, with commands such as LRANGE or HSCAN"));
         if header.count > limits::COLLECTION_MEMBERS_MAX {
-            return Err(too_large(collection::CollectionError::Members(header.count)));
+            return Err(too_large(collections::CollectionError::Members(header.count)));
         }
         self.draft.begin_command(false);
         let value = EncodedValue::open(header, key.0.clone(), self.draft.clone()).read().encode().map_err(too_large)?;
@@ -210,7 +211,7 @@ impl Environment {
     /// Applies a native client's write, unless another attempt of it has been decided.
     fn put(&self, key: &Blob, write: &Write, is_eviction: bool) -> Outcome {
         check_key(key)?;
-        if write.value.as_ref().is_some_and(|value| collection::Header::decode(value).is_some()) {
+        if write.value.as_ref().is_some_and(|value| collections::Header::decode(value).is_some()) {
             return Err(ServeError::Invalid("the value is the header of a paged collection".to_owned()));
         }
 
@@ -273,7 +274,7 @@ impl Environment {
         let Some(root) = root.and_then(|page| Root::decode(&page)) else { return Ok(Output::Number(0)) };
 
         let owner = Some(&root.owner).filter(|owner| !owner.is_empty());
-        let header = owner.and_then(|owner| collection::Header::decode(&self.draft.lock().entry(owner).value?));
+        let header = owner.and_then(|owner| collections::Header::decode(&self.draft.lock().entry(owner).value?));
         if header.is_some_and(|header| header.id == id) {
             return Ok(self.clean_up(id, root));
         }

@@ -3,9 +3,9 @@
 //! Each step checks its lease in the transaction that writes its records. A lease ends by a change of the register, so a
 //! clock decides only when a stalled import fails, and never whether its pages are safe.
 
+use dynamomini_collections::{Header, Root};
 use dynamomini_common::env::millis;
 use dynamomini_common::knobs::Knob;
-use dynamomini_model::collection::{Header, Root};
 use dynamomini_model::internal_key;
 use dynamomini_model::internal_key::InternalKey;
 use dynamomini_wire::atomic::{Outcome, Output, RegisterHeader, check_key};

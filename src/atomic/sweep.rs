@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use dynamomini_collections::{Header, Root};
 use dynamomini_common::env::{pause, wait_idle};
 use dynamomini_coordinator::consensus::preferred_owner;
 use dynamomini_handles::NodeHandles;
-use dynamomini_model::collection::{Header, Root};
 use dynamomini_model::internal_key::InternalKey;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::{Bucket, Epoch, Namespace};

@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bytes::Bytes;
 use dynamomini_client::CausalContext;
-use dynamomini_model::collection::Value;
-use dynamomini_model::rdb::{DumpKey, DumpValue, ExpiringField, Item, Parser, RdbError, hash_expiry};
+use dynamomini_collections::Value;
+use dynamomini_collections::rdb::{DumpKey, DumpValue, ExpiringField, Item, Parser, RdbError, hash_expiry};
 
 use crate::batch::{BatchEntry, EntrySource, KeyWrites, TimedValue, too_large};
 use crate::limits;
@@ -181,7 +181,7 @@ impl EntrySource for DumpEntries {
 
 #[cfg(test)]
 mod tests {
-    use dynamomini_model::rdb::testing::{REDIS_8, VALKEY_9};
+    use dynamomini_collections::rdb::testing::{REDIS_8, VALKEY_9};
 
     use super::*;
 

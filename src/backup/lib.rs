@@ -56,6 +56,6 @@ pub use block::{
     BLOCK_HEADER_LEN, BlockHeader, BlockKind, Entry, EntryCounts, FILE_HEADER_LEN, FileDigest, FormatError,
     check_file_header, decode_entries, encode_block, file_header,
 };
-pub use dynamomini_model::rdb;
+pub use dynamomini_collections::rdb;
 pub use manifest::{BackupMetadata, DataFile, MANIFEST_FILE, Manifest, ManifestError, ResumePoint, Scope};
 pub use order::{KeyPosition, merge_step};

@@ -5,8 +5,8 @@ use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::path::Path;
 
 use anyhow::{Context as _, bail};
+use dynamomini_collections::rdb::DumpVersion;
 use dynamomini_common::text::Utf8Reader;
-use dynamomini_model::rdb::DumpVersion;
 use flate2::read::MultiGzDecoder;
 
 use crate::format;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::ensure;
-use dynamomini_model::collection::Inventory;
+use dynamomini_collections::Inventory;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::Namespace;
 use dynamomini_model::{internal_key, record};

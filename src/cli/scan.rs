@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use dynamomini_backup::jsonl;
 use dynamomini_client::{Found, ScanOptions};
+use dynamomini_collections::{Header, Value, ValueKind};
 use dynamomini_common::escape::escape;
-use dynamomini_model::collection::{Header, Value, ValueKind};
 
 use crate::connect::{Connect, KeyEncoding};
 use crate::{Context, out_file};

@@ -27,11 +27,6 @@ pub struct WithExplanation<T> {
     pub explained: Explained,
 }
 
-/// The earlier name of [`WithExplanation`].
-#[deprecated(note = "use `WithExplanation`")]
-#[doc(hidden)]
-pub type Told<T> = WithExplanation<T>;
-
 impl<B: Batch> Batch for Explaining<B> {
     type Item = B::Item;
     type Output = WithExplanation<B::Output>;

@@ -30,7 +30,6 @@
 //! | [`Typed`] | Reads, writes, [updates](Typed::update), batches, scans and watches of values of one type |
 //! | [`Client`] | Connecting, [counters](Client::incr), administration, and siblings, contexts and [conditions](Client::put) |
 //! | [`Session`] | Read-your-writes and monotonic reads where quorums do not provide them |
-//! | [`Kv`] | Nothing new. It is deprecated, and remains for earlier programs. |
 //!
 //! A client is cheap to clone, and any of its futures may be dropped at any time.
 //!
@@ -83,7 +82,6 @@ mod direct;
 mod error;
 mod explain;
 mod hedge;
-mod kv;
 #[doc(hidden)]
 pub mod limits;
 mod load;
@@ -124,13 +122,8 @@ use dynamomini_wire::rpc;
 use dynamomini_wire::rpc::{Reply, Request};
 pub use error::{ClientError, ErrorKind, Unreachable};
 #[doc(hidden)]
-#[allow(deprecated)]
-pub use explain::Told;
-#[doc(hidden)]
 pub use explain::WithExplanation;
 pub use hedge::Hedging;
-#[allow(deprecated)]
-pub use kv::Kv;
 pub use members::{MemberEvent, MemberEvents};
 pub use merge::{Merge, OrMap, UpdateId};
 pub use metrics::{ClientMetrics, OperationMetrics};

@@ -59,10 +59,9 @@ impl ClientCounters {
         }
     }
 
-    #[expect(deprecated, reason = "the deprecated fields hold the values of their accessors")]
     pub(crate) fn snapshot(&self, in_flight: usize) -> ClientMetrics {
         ClientMetrics {
-            under_way: in_flight,
+            in_flight,
             reads: self.operations(OperationKind::Read),
             writes: self.operations(OperationKind::Write),
             others: self.operations(OperationKind::Other),
@@ -74,7 +73,7 @@ impl ClientCounters {
             retries: self.retries.get(),
             retries_denied: self.retries_denied.get(),
             overloads: self.overloads.get(),
-            doubts: self.suspicions.get(),
+            suspicions: self.suspicions.get(),
             views: self.views.get(),
             waits: self.waits.get(),
             ..ClientMetrics::default()
@@ -120,15 +119,13 @@ pub struct ClientMetrics {
     /// Requests that a node rejected because it was overloaded, or because of a rate limit.
     pub overloads: u64,
     /// Times the client marked a node as suspect after it failed to respond.
-    #[deprecated(note = "use `ClientMetrics::suspicions`")]
-    pub doubts: u64,
+    pub suspicions: u64,
     /// Cluster views that the client installed.
     pub views: u64,
     /// Operations that had to wait in the client, because it already had as many in flight as the cluster keeps up with.
     pub waits: u64,
     /// Operations currently in flight. An operation with a large request counts as several.
-    #[deprecated(note = "use `ClientMetrics::in_flight`")]
-    pub under_way: usize,
+    pub in_flight: usize,
     /// Connections currently open.
     pub connections: usize,
     /// UDP packets sent on the currently open connections.
@@ -141,16 +138,14 @@ pub struct ClientMetrics {
     pub bytes_received: u64,
 }
 
-// These are methods because adding a field would break programs that build `ClientMetrics` with a struct literal.
-#[expect(deprecated, reason = "the deprecated fields hold the values of their accessors")]
 impl ClientMetrics {
     /// Returns the number of times that the client marked a node as suspect after it failed to respond.
     pub fn suspicions(&self) -> u64 {
-        self.doubts
+        self.suspicions
     }
 
     /// Returns the number of operations currently in flight. An operation with a large request counts as several.
     pub fn in_flight(&self) -> usize {
-        self.under_way
+        self.in_flight
     }
 }

@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use dynamomini_model::collection::ValueKind;
+use dynamomini_collections::ValueKind;
 use dynamomini_wire::pubsub::ChannelKind;
 
 use crate::args::{integer, is, matches_arity};

@@ -5,7 +5,7 @@
 //! have several or none.
 
 use bytes::Bytes;
-use dynamomini_model::collection::ValueKind;
+use dynamomini_collections::ValueKind;
 use dynamomini_model::event_flags::EventFlag;
 use dynamomini_wire::command::Expiry;
 

@@ -2,9 +2,9 @@
 //! namespace.
 
 use bytes::Bytes;
+use dynamomini_collections::{EncodedValue, Value, ValueKind};
 use dynamomini_common::knobs::Knob;
 use dynamomini_common::time_bounds::TimeBounds;
-use dynamomini_model::collection::{EncodedValue, Value, ValueKind};
 use dynamomini_model::event_flags::{EventFlag, EventFlags};
 use dynamomini_model::permission::Permission;
 use dynamomini_wire::blob::Blob;

@@ -10,8 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use dynamomini_collections::{EncodedValue, Member, ValueKind};
 use dynamomini_common::knobs::Knob;
-use dynamomini_model::collection::{EncodedValue, Member, ValueKind};
 use dynamomini_model::permission::Permission;
 
 use crate::args::integer;

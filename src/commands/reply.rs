@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::fmt::{self, Write};
 
 use bytes::Bytes;
-use dynamomini_model::collection::CollectionError;
+use dynamomini_collections::CollectionError;
 use dynamomini_wire::error::{ErrorCode, ServeError};
 
 use crate::remedy::MAKE_ATOMIC;

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use dynamomini_model::collection::ValueKind::{Hash, List, Set, SortedSet};
+use dynamomini_collections::ValueKind::{Hash, List, Set, SortedSet};
 use dynamomini_wire::pubsub::ChannelKind;
 
 use crate::args::is;

@@ -1,6 +1,6 @@
 //! Runs the commands of a transaction. A script that is sent alone is a transaction of one command.
 
-use dynamomini_model::collection::ValueKind;
+use dynamomini_collections::ValueKind;
 use dynamomini_wire::blob::Blob;
 
 use crate::args::Args;

@@ -6,8 +6,8 @@
 //! the first phase, to reject bad arguments early. An owner of the key runs both, possibly several times.
 
 use bytes::Bytes;
+use dynamomini_collections::{Edit, EncodedValue, Value, ValueKind};
 use dynamomini_common::time_bounds::TimeBounds;
-use dynamomini_model::collection::{Edit, EncodedValue, Value, ValueKind};
 use dynamomini_model::event_flags::EventFlag;
 use dynamomini_wire::command::{Expiry, Inputs, KeyPage, LiveValue};
 use rand::SeedableRng;

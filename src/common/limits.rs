@@ -80,9 +80,6 @@ pub const WATCH_MAX: Duration = Duration::from_secs(30);
 pub const CONNECTIONS_MAX: usize = 10_000;
 /// Minimum interval between checks of the connections that have requests in flight.
 pub const KEEPALIVE_PAUSE_MIN: Duration = Duration::from_millis(20);
-/// The earlier name of [`KEEPALIVE_PAUSE_MIN`].
-#[deprecated(note = "use `KEEPALIVE_PAUSE_MIN`")]
-pub const VIGIL_PAUSE_MIN: Duration = KEEPALIVE_PAUSE_MIN;
 /// Maximum length of the name of a client or administrator.
 pub const CLIENT_NAME_MAX: usize = 64;
 /// Maximum number of addresses of one peer.

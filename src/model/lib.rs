@@ -3,8 +3,6 @@
 //! Start with [`version`], which defines dots and causal contexts and merges the versions of a key.
 
 pub mod capacity;
-#[cfg(feature = "server")]
-pub mod collection;
 pub mod connect_failure;
 pub mod event_flags;
 #[cfg(feature = "server")]
@@ -16,8 +14,6 @@ pub mod limits;
 pub mod permission;
 #[cfg(feature = "server")]
 pub mod rate_limits;
-#[cfg(feature = "server")]
-pub mod rdb;
 #[cfg(feature = "server")]
 pub mod record;
 #[cfg(feature = "server")]

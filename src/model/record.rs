@@ -23,7 +23,7 @@ use crate::types::Namespace;
 use crate::version::{
     Actor, Ballot, Context, Dot, Entries, RequestId, Siblings, Stamp, Version, Versions, is_overwrite_mark,
 };
-use crate::{collection, internal_key, keyspace};
+use crate::{internal_key, keyspace};
 
 const FORMAT: u8 = 1;
 const FORMAT_STRIPPED: u8 = 2;
@@ -34,7 +34,7 @@ const STRIPPED_PREFIX_LEN: usize = PREFIX_LEN + 8;
 /// The total size of a record's values up to which a read of its header returns the values too.
 pub const SMALL_VALUES_MAX: usize = 4096;
 /// The number of bytes of larger values that accompany the header. They tell a string from a collection.
-const VALUE_PREFIX_LEN: usize = collection::MAGIC.len();
+pub const VALUE_PREFIX_LEN: usize = 4;
 
 /// The reason why stored bytes are not a valid record. Such bytes are never served.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -61,18 +61,6 @@ pub fn namespaced_key(namespace: &Namespace, key: &[u8]) -> Bytes {
 pub fn split_namespaced_key(stored: &Bytes) -> Option<(Namespace, Bytes)> {
     let prefix = keyspace_of(stored)?;
     Some((Namespace::new(keyspace::namespace_name(prefix)).ok()?, stored.slice(prefix.len() + 1..)))
-}
-
-/// The earlier name of [`namespaced_key`].
-#[deprecated(note = "use `namespaced_key`")]
-pub fn storage_key(namespace: &Namespace, key: &[u8]) -> Bytes {
-    namespaced_key(namespace, key)
-}
-
-/// The earlier name of [`split_namespaced_key`].
-#[deprecated(note = "use `split_namespaced_key`")]
-pub fn split_storage_key(stored: &Bytes) -> Option<(Namespace, Bytes)> {
-    split_namespaced_key(stored)
 }
 
 /// Returns the keyspace of a namespaced key, or `None` if it is malformed.

@@ -53,12 +53,12 @@ pub use client_list::{ClientDirectory, ClientList};
 use dynamomini_common::env::Env;
 use dynamomini_common::log_limiter::LogLimiter;
 use dynamomini_coordinator::{Coordinator, ReplicaTimeouts};
+use dynamomini_handles::NodeHandles;
 use dynamomini_membership::members::gossip;
 use dynamomini_membership::members::gossip::{DriverCommand, Gossip, GossipError, GossipParts};
 pub use dynamomini_membership::members::outages::Outage;
 use dynamomini_membership::members::peers::Peers;
 use dynamomini_membership::members::views::Views;
-use dynamomini_handles::NodeHandles;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::rate_limits::RateLimits;
 use dynamomini_model::types::{ClusterName, Namespace, NodeName};
@@ -108,10 +108,6 @@ use crate::report_cache::ReportCache;
 use crate::serve::Serve;
 use crate::timeouts::TimeBudget;
 use crate::watch::Watchers;
-
-/// The earlier name of [`ProcessHost`].
-#[deprecated(note = "use `ProcessHost`")]
-pub type Oversight = ProcessHost;
 
 /// The maximum time spent sending the final checkpoint to the peers at shutdown.
 const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_millis(500);

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use dynamomini_collections::Header;
 use dynamomini_common::meter::quantity;
-use dynamomini_model::collection::Header;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::{NamespaceUsage, Quota};
 use dynamomini_storage::{MemoryPressure, MemoryState, Shortage, StoreError};

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use dynamomini_collections::Value;
 use dynamomini_commands::abbreviation::OmittedScripts;
 use dynamomini_commands::access::Access;
 use dynamomini_commands::command::Command;
@@ -11,7 +12,6 @@ use dynamomini_commands::reply::{CommandError, CommandResult, ErrorKind, Reply};
 use dynamomini_commands::script::ScriptRuntime;
 use dynamomini_commands::storage::TOO_MANY_KEYS;
 use dynamomini_commands::{envelope, table};
-use dynamomini_model::collection::Value;
 use dynamomini_model::types::Namespace;
 use dynamomini_placement::redis_databases::is_unused;
 use dynamomini_transport::{Identity, Permission};

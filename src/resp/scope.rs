@@ -11,6 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use dynamomini_collections as collections;
+use dynamomini_collections::Value;
 use dynamomini_commands::args::Args;
 use dynamomini_commands::envelope;
 use dynamomini_commands::envelope::{Caller, CommandOutput, TransactionReply};
@@ -18,8 +20,6 @@ use dynamomini_commands::reply::{CommandError, CommandResult, ErrorKind, Reply};
 use dynamomini_commands::update::{KeyState, UpdateContext};
 use dynamomini_common::env::Backoff;
 use dynamomini_common::time_bounds::TimeBounds;
-use dynamomini_model::collection;
-use dynamomini_model::collection::Value;
 use dynamomini_model::types::{Condition, Consistency, Namespace};
 use dynamomini_node::{AuditOutcome, Principal};
 use dynamomini_placement::quorum::Quorum;
@@ -647,7 +647,7 @@ fn key_state(server: &Server, found: KeyRead, part: KeyPart) -> Result<KeyState,
 
 /// Checks whether a read of headers has left out a value that may be a collection.
 fn has_unknown_type(found: &KeyRead) -> bool {
-    found.siblings.iter().any(|sibling| sibling.omitted_bytes > 0 && !collection::is_plain_string(&sibling.value))
+    found.siblings.iter().any(|sibling| sibling.omitted_bytes > 0 && !collections::is_plain_string(&sibling.value))
 }
 
 fn watch_of(found: &KeyRead) -> Watch {

@@ -84,10 +84,6 @@ pub struct StorageKey {
     pub key: Bytes,
 }
 
-/// The former name of [`StorageKey`]. Fields of this type in [`Mutation`] and in wire messages are still called `slot`.
-#[deprecated(note = "use `StorageKey`")]
-pub type Slot = StorageKey;
-
 impl StorageKey {
     /// Returns a deep copy. The original key may point into a large message buffer, which would stay allocated for as
     /// long as the key is kept.
@@ -119,12 +115,6 @@ impl Mutation {
         match self {
             Self::Put { slot: storage_key, .. } | Self::Delete { slot: storage_key } => storage_key,
         }
-    }
-
-    /// The former name of [`Mutation::storage_key`].
-    #[deprecated(note = "use `Mutation::storage_key`")]
-    pub fn slot(&self) -> &StorageKey {
-        self.storage_key()
     }
 }
 

@@ -29,10 +29,10 @@ use crate::pem::{describe_error, separate_blocks};
 use crate::{chain, crl, identity, record_key};
 
 /// The protocol versions that this build supports, newest first. The newest common version is negotiated.
-pub const ALPN: &[&[u8]] = &[b"dynamomini/5", b"dynamomini/4", b"dynamomini/3", b"dynamomini/2", b"dynamomini/1"];
+pub const ALPN: &[&[u8]] = &[b"dynamomini/6", b"dynamomini/5"];
 /// The duplex protocol versions, newest first, in which both sides send requests on one connection. Only links between
 /// nodes propose them, and servers prefer them.
-pub(crate) const DUPLEX: &[&[u8]] = &[b"dynamomini-duplex/5"];
+pub(crate) const DUPLEX: &[&[u8]] = &[b"dynamomini-duplex/6", b"dynamomini-duplex/5"];
 /// The first protocol version, which every build supports.
 pub const FIRST_PROTOCOL: u8 = 1;
 /// The oldest protocol version that two nodes may use with each other. Clients may use any version.

@@ -54,10 +54,6 @@ pub enum ExplainableRequest {
     Set(PutRequest),
 }
 
-/// The earlier name of [`ExamineReply`].
-#[deprecated(note = "use `ExamineReply`")]
-pub type Examined = ExamineReply;
-
 /// The replies, in the same order as the variants of `ExamineRequest`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ExamineReply {

@@ -84,10 +84,6 @@ pub enum KeyringCommand {
     },
 }
 
-/// The earlier name of [`KeyringCommand`].
-#[deprecated(note = "use `KeyringCommand`")]
-pub type KeyOrder = KeyringCommand;
-
 /// The state of the gossip keyring, without the key material.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeysReport {

@@ -102,10 +102,6 @@ pub enum SafetyOverride {
     NoMajority,
 }
 
-/// The earlier name of [`SafetyOverride`].
-#[deprecated(note = "use `SafetyOverride`")]
-pub type Despite = SafetyOverride;
-
 /// The reply to a layout request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum LayoutReply {
@@ -151,10 +147,6 @@ pub struct LayoutReport {
     /// The conditions that the current change is waiting for. Only the node that leads the change reports them.
     pub obstacles: Vec<Obstacle>,
 }
-
-/// The earlier name of [`LayoutReport`].
-#[deprecated(note = "use `LayoutReport`")]
-pub type Shown = LayoutReport;
 
 #[cfg(test)]
 mod tests {

@@ -45,18 +45,6 @@ use crate::sync::{
 };
 use crate::tasks::{TasksReport, TasksRequest};
 
-/// The earlier name of [`KeyRead`].
-#[deprecated(note = "use `KeyRead`")]
-pub type GetDone = KeyRead;
-
-/// The earlier name of [`PutAck`].
-#[deprecated(note = "use `PutAck`")]
-pub type PutDone = PutAck;
-
-/// The earlier name of [`StorageKeyRef`].
-#[deprecated(note = "use `StorageKeyRef`")]
-pub type SlotRef = StorageKeyRef;
-
 /// The envelope in which a request is sent, with its trace ID and the sender's layout version.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Traced<R = Request> {

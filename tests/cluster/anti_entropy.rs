@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use dynamomini::client::{Client, GetOptions, PutOptions};
 use dynamomini::types::Consistency;
-use dynamomini::wire::status::NodeStatus;
-use dynamomini::wire::sync::RepairRequest;
+use dynamomini_wire::status::NodeStatus;
+use dynamomini_wire::sync::RepairRequest;
 use futures_util::{StreamExt, stream};
 use tokio::time::Instant;
 

@@ -5,10 +5,10 @@ use std::io::{Read, Write};
 use std::process::{Child, Stdio};
 
 use dynamomini::client::ErrorKind;
-use dynamomini::limits;
-use dynamomini::model::hash::ClusterHash;
 use dynamomini::types::Namespace;
-use dynamomini::wire::backup::BackupRequest;
+use dynamomini_atomic::limits;
+use dynamomini_model::hash::ClusterHash;
+use dynamomini_wire::backup::BackupRequest;
 use rustix::process::Signal;
 use serde_json::json;
 

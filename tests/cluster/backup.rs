@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use std::process::Output;
 
 use bytes::Bytes;
-use dynamomini::backup::rdb;
 use dynamomini::client::{Client, GetOptions, PutOptions, ScanOptions, SetOptions};
-use dynamomini::model::collection;
+use dynamomini_backup::rdb;
+use dynamomini_collections as collections;
 use serde_json::{Value, json};
 
 use crate::processes::{Cluster, eventually, has_redis, output, program, stderr};
@@ -350,7 +350,7 @@ async fn check_import_of_dump(cluster: &Cluster, file: &str) {
     // write some keys before failing.
     let mut writer = rdb::Writer::default();
     for key in 0..2_000 {
-        writer.key(format!("k{key}").as_bytes(), &collection::Value::String("v".into()), None).unwrap();
+        writer.key(format!("k{key}").as_bytes(), &collections::Value::String("v".into()), None).unwrap();
     }
     fs::write(file, [&writer.end()[..], b"*2\r\n$3\r\nDEL\r\n$2\r\nk0\r\n"].concat()).unwrap();
     assert!(failure(cluster, &["import", file]).await.contains("append-only file"));

@@ -4,8 +4,8 @@ use std::cell::Cell;
 use std::process::Output;
 
 use dynamomini::client::{Client, ScanOptions};
-use dynamomini::net::{TlsFiles, TlsMaterial};
 use dynamomini::types::Namespace;
+use dynamomini_transport::{TlsFiles, TlsMaterial};
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{BatchPut, CausalContext, Client, GetOptions, PutOptions};
-use dynamomini::limits;
 use dynamomini::types::Consistency;
+use dynamomini_common::limits;
 
 use crate::inprocess::{ADMIN, Cluster, Setup, material};
 

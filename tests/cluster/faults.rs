@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{BatchPut, CausalContext, Client, GetOptions, PutOptions};
-use dynamomini::common::env::Env;
-use dynamomini::net::{BindConfig, Endpoint, EndpointKeys, Socket, TransportSettings, tls};
 use dynamomini::types::Consistency;
+use dynamomini_common::env::Env;
+use dynamomini_transport::{BindConfig, Endpoint, EndpointKeys, Socket, TransportSettings, tls};
 use rustix::process::Signal;
 use tokio::time::sleep;
 

@@ -6,9 +6,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Output;
 
-use dynamomini::config::listener::RedisMode;
-use dynamomini::config::merge::Inputs;
-use dynamomini::config::{HostChecks, NodeConfig, load_node};
+use dynamomini_config::listener::RedisMode;
+use dynamomini_config::merge::Inputs;
+use dynamomini_config::{HostChecks, NodeConfig, load_node};
 use tokio::net::TcpStream;
 
 use crate::processes::{Cluster, output, program, stderr};

@@ -12,20 +12,20 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use dynamomini::client::{Client, ClientBuilder};
-use dynamomini::common::env::Env;
-use dynamomini::limits;
-use dynamomini::membership::swim;
-use dynamomini::model::rate_limits::RateLimits;
-use dynamomini::net::{
+use dynamomini::types::{ClusterName, Namespace, NamespacePolicy, NodeName, Partitions, TraceId, Zone};
+use dynamomini_common::env::Env;
+use dynamomini_common::limits;
+use dynamomini_membership::swim;
+use dynamomini_model::rate_limits::RateLimits;
+use dynamomini_node::{AdmissionLimits, Node, OwnershipParts, Parts, ProcessHost, Timeouts};
+use dynamomini_placement::layout::Layout;
+use dynamomini_storage::{Durability, Engine, RedisConfig, StoreConfig, StoreIdentity};
+use dynamomini_transport::{
     BindConfig, Endpoint, EndpointKeys, Expect, Link, LinkSettings, PemFile, Socket, TlsMaterial, TransportSettings,
     tls,
 };
-use dynamomini::node::{AdmissionLimits, Node, OwnershipParts, Parts, ProcessHost, Timeouts};
-use dynamomini::placement::layout::Layout;
-use dynamomini::storage::{Durability, Engine, RedisConfig, StoreConfig, StoreIdentity};
-use dynamomini::types::{ClusterName, Namespace, NamespacePolicy, NodeName, Partitions, TraceId, Zone};
-use dynamomini::wire::rpc::{ClusterInfo, MemberInfo, Reply, Request, Traced};
-use dynamomini::wire::sync::RepairRequest;
+use dynamomini_wire::rpc::{ClusterInfo, MemberInfo, Reply, Request, Traced};
+use dynamomini_wire::sync::RepairRequest;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
 

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{ClientError, PutOptions, ScanOptions};
-use dynamomini::limits;
-use dynamomini::model::version::RequestId;
 use dynamomini::types::Namespace;
-use dynamomini::wire::blob::Blob;
-use dynamomini::wire::rpc::{GetRequest, KeyContext, PutItem, PutRequest, Reply, Request, ServeError};
+use dynamomini_common::limits;
+use dynamomini_model::version::RequestId;
+use dynamomini_wire::blob::Blob;
+use dynamomini_wire::rpc::{GetRequest, KeyContext, PutItem, PutRequest, Reply, Request, ServeError};
 
 use crate::inprocess::{Cluster, RawLink, Setup};
 

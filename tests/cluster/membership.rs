@@ -6,9 +6,9 @@ use std::process::Child;
 use std::time::Duration;
 
 use dynamomini::client::{Client, ClientError, PutOptions};
-use dynamomini::common::env::Env;
-use dynamomini::net::certs::{Authority, Subject, store};
-use dynamomini::wire::gossip::{MemberState, MemberStatus};
+use dynamomini_common::env::Env;
+use dynamomini_transport::certs::{Authority, Subject, store};
+use dynamomini_wire::gossip::{MemberState, MemberStatus};
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -226,7 +226,7 @@ async fn node_awaiting_approval_is_member_without_data() {
     assert_eq!((member.ownership.as_str(), member.storage.as_str()), ("joining", "ok"));
     assert!(client.view().members().len() == 2, "the new node must not own data yet");
     // The node serves requests like any other.
-    let via_new_node = Client::builder(dynamomini::net::TlsMaterial::load(&cluster.admin_tls_files()).unwrap())
+    let via_new_node = Client::builder(dynamomini_transport::TlsMaterial::load(&cluster.admin_tls_files()).unwrap())
         .node(member.quic.clone())
         .connect()
         .await

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use dynamomini::client::{Client, PutOptions};
-use dynamomini::placement::layout::Change;
-use dynamomini::wire::layout::SafetyOverride;
+use dynamomini_placement::layout::Change;
+use dynamomini_wire::layout::SafetyOverride;
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::sync::oneshot;

@@ -12,9 +12,9 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use dynamomini::client::{Client, ClientBuilder};
-use dynamomini::net::{LinkSettings, TlsFiles, TlsMaterial};
 use dynamomini::types::NodeName;
-use dynamomini::wire::status::NodeStatus;
+use dynamomini_transport::{LinkSettings, TlsFiles, TlsMaterial};
+use dynamomini_wire::status::NodeStatus;
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
 use tempfile::TempDir;

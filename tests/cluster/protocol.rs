@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
-use dynamomini::net::tls::ring_provider;
 use dynamomini::types::{Epoch, NodeId};
-use dynamomini::version::{Actor, Context, Dot, RequestId, Stamp};
-use dynamomini::wire::blob::Blob;
-use dynamomini::wire::fields;
-use dynamomini::wire::rpc::{KeyContext, KeyRead, PutAck, Reply, SiblingInfo};
+use dynamomini_model::version::{Actor, Context, Dot, RequestId, Stamp};
+use dynamomini_transport::tls::ring_provider;
+use dynamomini_wire::blob::Blob;
+use dynamomini_wire::fields;
+use dynamomini_wire::rpc::{KeyContext, KeyRead, PutAck, Reply, SiblingInfo};
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{Connection, Endpoint};
 use rustls::pki_types::pem::PemObject;

@@ -1,6 +1,6 @@
 //! Quotas and eviction on both storage engines, through the command line and the Redis listener.
 
-use dynamomini::wire::status::NodeStatus;
+use dynamomini_wire::status::NodeStatus;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use dynamomini::client::{CausalContext, Client, GetOptions, PutOptions};
 use dynamomini::types::Consistency;
-use dynamomini::wire::status::NodeStatus;
+use dynamomini_wire::status::NodeStatus;
 
 use crate::doctor::doctor;
 use crate::inprocess::{Cluster, Setup, Storage};

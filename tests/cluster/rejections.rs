@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dynamomini::client::ClientError;
-use dynamomini::common::env::{Env, RealWorld, World};
-use dynamomini::net::certs::{Authority, Subject};
 use dynamomini::types::NodeName;
+use dynamomini_common::env::{Env, RealWorld, World};
+use dynamomini_transport::certs::{Authority, Subject};
 
 use crate::processes::{Cluster, output, program_path, run, stderr, unshared};
 
@@ -175,7 +175,7 @@ async fn foreign_ca_is_rejected() {
     // given only the address of our node, so that the rejection becomes visible.
     foreign.connect().await.unwrap().close().await;
     let files = other.admin_tls_files();
-    let material = dynamomini::net::TlsMaterial::load(&files).unwrap();
+    let material = dynamomini_transport::TlsMaterial::load(&files).unwrap();
     let error =
         dynamomini::client::Client::builder(material).node(cluster.field(0, "quic")).connect().await.unwrap_err();
     assert!(matches!(error, ClientError::Refused(_)), "{error:?}");

@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use dynamomini::common::env::{RealWorld, World};
+use dynamomini_common::env::{RealWorld, World};
 use rustix::process::Signal;
 use serde_json::Value;
 

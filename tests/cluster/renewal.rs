@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use dynamomini::client::{Client, PutOptions};
-use dynamomini::net::TlsMaterial;
+use dynamomini_transport::TlsMaterial;
 use rustix::process::Signal;
 
 use crate::processes::{Cluster, eventually, run, send_signal, stderr};

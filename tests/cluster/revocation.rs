@@ -5,7 +5,7 @@ use std::process::Output;
 use std::sync::Arc;
 
 use dynamomini::client::{Client, WatchOptions};
-use dynamomini::net::{TlsFiles, TlsMaterial};
+use dynamomini_transport::{TlsFiles, TlsMaterial};
 use rustix::process::Signal;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -77,7 +77,7 @@ pub(crate) fn redis_config_with(
 ) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(&files.ca).unwrap()).unwrap();
-    let builder = ClientConfig::builder_with_provider(dynamomini::net::tls::ring_provider());
+    let builder = ClientConfig::builder_with_provider(dynamomini_transport::tls::ring_provider());
     let builder = builder.with_protocol_versions(versions).unwrap().with_root_certificates(roots);
     let chain = vec![CertificateDer::from_pem_file(&files.cert).unwrap()];
     Arc::new(builder.with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(&files.key).unwrap()).unwrap())

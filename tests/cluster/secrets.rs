@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Stdio;
 
-use dynamomini::common::env::Env;
+use dynamomini_common::env::Env;
 use dynamomini_node::admin::Admin;
 
 use crate::http::http_request;

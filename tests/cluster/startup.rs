@@ -8,9 +8,9 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use dynamomini::client::PutOptions;
-use dynamomini::common::env::{Env, RealWorld, World};
-use dynamomini::net::certs::{Authority, Subject};
 use dynamomini::types::NodeName;
+use dynamomini_common::env::{Env, RealWorld, World};
+use dynamomini_transport::certs::{Authority, Subject};
 use rustix::process::Signal;
 
 use crate::http;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use dynamomini::client::{Client, GetOptions, PutOptions};
 use dynamomini::types::Consistency;
-use dynamomini::wire::gossip::MemberState;
+use dynamomini_wire::gossip::MemberState;
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::sleep;

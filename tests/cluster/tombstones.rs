@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use dynamomini::client::{Client, GetOptions, PutOptions};
 use dynamomini::types::Consistency;
-use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
-use dynamomini::wire::gc::GcReport;
-use dynamomini::wire::sync::RepairRequest;
+use dynamomini_wire::examine::{ExamineReply, ExamineRequest};
+use dynamomini_wire::gc::GcReport;
+use dynamomini_wire::sync::RepairRequest;
 
 use crate::inprocess::{ADMIN, Cluster, Setup, Storage};
 use crate::processes::{counter, eventually, has_redis, output, program, stderr};

@@ -6,15 +6,15 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use dynamomini::client::{Client, GetOptions, PutOptions};
-use dynamomini::common::env::Env;
-use dynamomini::model::hash::ClusterHash;
-use dynamomini::model::record;
-use dynamomini::placement::layout::Change;
-use dynamomini::placement::view::ClusterView;
-use dynamomini::storage::{Durability, Engine, StoreConfig, StoreIdentity};
 use dynamomini::types::{Consistency, Copies, NodeName, Partitions};
-use dynamomini::wire::layout::SafetyOverride;
-use dynamomini::wire::tasks::{Task, TaskKind, TaskOrder, TaskState};
+use dynamomini_common::env::Env;
+use dynamomini_model::hash::ClusterHash;
+use dynamomini_model::record;
+use dynamomini_placement::layout::Change;
+use dynamomini_placement::view::ClusterView;
+use dynamomini_storage::{Durability, Engine, StoreConfig, StoreIdentity};
+use dynamomini_wire::layout::SafetyOverride;
+use dynamomini_wire::tasks::{Task, TaskKind, TaskOrder, TaskState};
 
 use crate::anti_entropy::converged;
 use crate::ownership::{add_node, cli};

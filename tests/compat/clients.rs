@@ -6,13 +6,14 @@
 use std::collections::BTreeSet;
 
 use dynamomini::types::Condition;
-use dynamomini::version::RequestId;
-use dynamomini::wire::blob::{self, Blob};
-use dynamomini::wire::catalog::CatalogRequest;
-use dynamomini::wire::error::ServeError;
-use dynamomini::wire::layout::LayoutRequest;
-use dynamomini::wire::properties::Callers;
-use dynamomini::wire::rpc::{
+use dynamomini_model::version::RequestId;
+use dynamomini_wire::blob;
+use dynamomini_wire::blob::Blob;
+use dynamomini_wire::catalog::CatalogRequest;
+use dynamomini_wire::error::ServeError;
+use dynamomini_wire::layout::LayoutRequest;
+use dynamomini_wire::properties::Callers;
+use dynamomini_wire::rpc::{
     ClusterInfo, ExpiringPutRequest, GetRequest, KeyContext, KeyRead, PutAck, PutItem, PutRequest, Reply, Request,
     ScanRequest, Traced,
 };

@@ -18,8 +18,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use dynamomini::client::GetOptions;
-use dynamomini::env::Env;
 use dynamomini::types::Consistency;
+use dynamomini_common::env::Env;
 use tokio::sync::Mutex;
 
 use crate::data_set::{self, Expected, NAMESPACE_SETTING};

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{BatchPut, CausalContext, Client, GetOptions, PutOptions};
-use dynamomini::net::{TlsFiles, TlsMaterial};
 use dynamomini::types::Consistency;
+use dynamomini_transport::{TlsFiles, TlsMaterial};
 use futures_util::{StreamExt, stream};
 use ring::digest::{SHA256, digest};
 use rustix::process::Signal;

@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use dynamomini::net::Credential;
-use dynamomini::wire::blob;
-use dynamomini::wire::rpc::{Reply, Traced};
+use dynamomini_transport::Credential;
+use dynamomini_wire::blob;
+use dynamomini_wire::rpc::{Reply, Traced};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

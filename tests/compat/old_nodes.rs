@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use dynamomini::client::Client;
-use dynamomini::net::TlsMaterial;
+use dynamomini_transport::TlsMaterial;
 use futures_util::{StreamExt, stream};
 use tokio::time::timeout;
 

@@ -7,8 +7,8 @@
 use std::path::Path;
 
 use dynamomini::client::PutOptions;
-use dynamomini::net::tls::newest_protocol;
-use dynamomini::wire::gossip::{MemberState, MemberStatus};
+use dynamomini_transport::tls::newest_protocol;
+use dynamomini_wire::gossip::{MemberState, MemberStatus};
 use tokio::sync::oneshot;
 
 use crate::processes::{Cluster, command, eventually, output, program_path, stderr};

@@ -5,7 +5,7 @@
 client_is_light() {
     local tree heavy
     tree=$(cargo tree --locked --package dynamomini --no-default-features --features client --edges normal --prefix none)
-    heavy=$(grep -E '^(redis|fjall|rcgen|clap|tracing-subscriber|hyper|prometheus|procfs) ' <<<"$tree" || true)
+    heavy=$(grep -E '^(dynamomini-collections|redis|fjall|rcgen|clap|tracing-subscriber|hyper|prometheus|procfs) ' <<<"$tree" || true)
     if [ -n "$heavy" ]; then
         printf 'the client library depends on:\n%s\n' "$heavy" >&2
         return 1
@@ -48,10 +48,10 @@ quick_lints() {
 }
 
 lints() {
-    # Lint with all features first, so that the client and server lints find most dependencies already checked.
+    # Lint with all features first, so that the next two lints find most dependencies already checked.
     quick_lints
     step 'lint: client' cargo clippy --locked --package dynamomini --no-default-features --features client --lib -- -D warnings
-    step 'lint: server' cargo clippy --locked --package dynamomini --no-default-features --features server --lib -- -D warnings
+    step 'lint: program' cargo clippy --locked --package dynamomini --no-default-features --features cli --lib -- -D warnings
     # `--example` enables the same dependency features as the tests do, so cargo reuses the dependencies that it has
     # checked.
     step 'documentation' env RUSTDOCFLAGS=-Dwarnings \

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use dynamomini::client::PutOptions;
-use dynamomini::doctor::{Finding, Kind};
-use dynamomini::model::hash::ClusterHash;
-use dynamomini::placement::layout::Change;
-use dynamomini::storage::Durability;
 use dynamomini::types::{Consistency, Namespace, NamespacePolicy};
-use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
+use dynamomini_doctor::{Finding, Kind};
+use dynamomini_model::hash::ClusterHash;
+use dynamomini_placement::layout::Change;
+use dynamomini_storage::Durability;
+use dynamomini_wire::examine::{ExamineReply, ExamineRequest};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup, node};

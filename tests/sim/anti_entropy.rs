@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{Client, GetOptions, PutOptions, ScanOptions};
-use dynamomini::limits;
-use dynamomini::model::hash::ClusterHash;
-use dynamomini::model::record;
-use dynamomini::model::version::{Actor, Context, Dot, Siblings};
-use dynamomini::placement::view::ClusterView;
-use dynamomini::storage::{Durability, Engine, Mutation, StorageKey};
 use dynamomini::types::{Bucket, Consistency, Copies, Epoch, NodeId, NodeName};
-use dynamomini::wire::rpc::{Reply, Request};
-use dynamomini::wire::sync::{RepairRequest, SumsRequest, TreeId};
+use dynamomini_model::hash::ClusterHash;
+use dynamomini_model::record;
+use dynamomini_model::version::{Actor, Context, Dot, Siblings};
+use dynamomini_placement::view::ClusterView;
+use dynamomini_repair::limits;
+use dynamomini_storage::{Durability, Engine, Mutation, StorageKey};
+use dynamomini_wire::rpc::{Reply, Request};
+use dynamomini_wire::sync::{RepairRequest, SumsRequest, TreeId};
 use futures_util::future::join_all;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -215,7 +215,7 @@ fn read_triggers_repair_of_corrupt_record() {
         let ((bucket, key), record) = stored.into_iter().next().unwrap();
         let storage_key = StorageKey { bucket, key: key.clone() };
         corrupt(&engine, &storage_key, &record).await;
-        let (_, key) = dynamomini::model::record::split_namespaced_key(&key).unwrap();
+        let (_, key) = dynamomini_model::record::split_namespaced_key(&key).unwrap();
         // One of the three replicas fails the read, but a retry may succeed after the repair.
         let options =
             GetOptions { r: Some(Consistency::All), timeout: Some(Duration::from_secs(2)), ..GetOptions::default() };

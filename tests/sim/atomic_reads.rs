@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use dynamomini::cluster::NamespaceSettings;
-use dynamomini::common::knobs::Knob;
 use dynamomini::types::Namespace;
+use dynamomini_common::knobs::Knob;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Cluster, Setup};

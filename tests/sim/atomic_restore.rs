@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use dynamomini::backup::load::Loader;
 use dynamomini::client::{Client, ScanOptions};
 use dynamomini::cluster::NamespaceSettings;
-use dynamomini::common::knobs::Knob;
-use dynamomini::limits;
-use dynamomini::model::collection::Audit;
-use dynamomini::model::internal_key::InternalKey;
 use dynamomini::types::Namespace;
-use dynamomini::wire::load::{LoadRecord, LoadStep};
+use dynamomini_atomic::limits;
+use dynamomini_backup::load::Loader;
+use dynamomini_collections::Audit;
+use dynamomini_common::knobs::Knob;
+use dynamomini_model::internal_key::InternalKey;
+use dynamomini_wire::load::{LoadRecord, LoadStep};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::Cluster;

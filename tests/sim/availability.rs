@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dynamomini::client::{Client, ClientError, GetOptions, PutOptions};
 use dynamomini::types::{Consistency, Namespace};
-use dynamomini::wire::rpc::{GetRequest, Reply, Request};
+use dynamomini_wire::rpc::{GetRequest, Reply, Request};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 

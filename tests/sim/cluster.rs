@@ -10,28 +10,30 @@ use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
 use dynamomini::client::{Client, ClientBuilder, Hedging};
-use dynamomini::common::env::Env;
-use dynamomini::common::meter::Value;
-use dynamomini::common::time_bounds::TimeBounds;
-use dynamomini::limits;
-use dynamomini::membership::members::gossip::GossipParts;
-use dynamomini::membership::swim::Config;
-use dynamomini::model::rate_limits::RateLimits;
-use dynamomini::net::link::{Link, LinkSettings};
-use dynamomini::net::{BindConfig, Endpoint, EndpointKeys, Expect, PemFile, Socket, TlsMaterial, TransportSettings};
-use dynamomini::node::{AdmissionLimits, Founding, Node, OwnershipParts, Parts, ProcessHost, RedisMapping, Timeouts};
-use dynamomini::placement::layout::{Change, Layout};
-use dynamomini::replication::transfer::JoinRole;
-use dynamomini::resp::{GapPolicy, PipelineOrder};
-use dynamomini::storage::{
+use dynamomini::types::{ConflictPolicy, Consistency, Namespace, NamespacePolicy, NodeName, Partitions, Site, Zone};
+use dynamomini_common::env::Env;
+use dynamomini_common::limits;
+use dynamomini_common::meter::Value;
+use dynamomini_common::time_bounds::TimeBounds;
+use dynamomini_membership::members::gossip::GossipParts;
+use dynamomini_membership::swim::Config;
+use dynamomini_model::rate_limits::RateLimits;
+use dynamomini_node::{AdmissionLimits, Founding, Node, OwnershipParts, Parts, ProcessHost, RedisMapping, Timeouts};
+use dynamomini_ownership::JoinRole;
+use dynamomini_placement::layout::{Change, Layout};
+use dynamomini_resp::{GapPolicy, PipelineOrder};
+use dynamomini_storage::{
     Disk, Durability, Engine, Memory, MemoryProbe, MemorySnapshot, MemoryUsage, OpenError, StoreConfig, StoreError,
     StoreIdentity, awaited,
 };
-use dynamomini::types::{ConflictPolicy, Consistency, Namespace, NamespacePolicy, NodeName, Partitions, Site, Zone};
-use dynamomini::wire::gossip::MemberState;
-use dynamomini::wire::layout::{ChangeRequest, LayoutReply, LayoutReport, LayoutRequest, SafetyOverride};
-use dynamomini::wire::rpc::{ClusterInfo, MemberInfo, Reply, Request, Traced};
-use dynamomini::wire::status::{NodeStatus, STARTUP_CHECK_PENDING};
+use dynamomini_transport::link::{Link, LinkSettings};
+use dynamomini_transport::{
+    BindConfig, Endpoint, EndpointKeys, Expect, PemFile, Socket, TlsMaterial, TransportSettings,
+};
+use dynamomini_wire::gossip::MemberState;
+use dynamomini_wire::layout::{ChangeRequest, LayoutReply, LayoutReport, LayoutRequest, SafetyOverride};
+use dynamomini_wire::rpc::{ClusterInfo, MemberInfo, Reply, Request, Traced};
+use dynamomini_wire::status::{NodeStatus, STARTUP_CHECK_PENDING};
 use rand::RngExt;
 use tempfile::TempDir;
 
@@ -489,7 +491,7 @@ impl Cluster {
             node.limit_memory(memory_probe(&host.is_memory_low));
         }
         let prefixes = self.setup.namespaces.iter().map(|(name, _)| (format!("{name}:"), name.clone())).collect();
-        let settings = dynamomini::resp::Settings {
+        let settings = dynamomini_resp::Settings {
             // Like the daemon, set the address: a node that has yet to join is not in the layout.
             address: Some(format!("{}:6379", address(number).ip())),
             prefixes,
@@ -501,7 +503,7 @@ impl Cluster {
             ..listeners::settings()
         };
         let settings = match self.setup.has_default_listeners {
-            true => dynamomini::resp::Settings { address: settings.address, ..listeners::default_settings() },
+            true => dynamomini_resp::Settings { address: settings.address, ..listeners::default_settings() },
             false => settings,
         };
         node.set_redis_databases(settings.databases.clone());
@@ -547,7 +549,7 @@ impl Cluster {
     }
 
     /// Replaces the Redis listener of a running node with one that has other settings.
-    pub(crate) fn configure_listener(&self, number: usize, settings: dynamomini::resp::Settings) {
+    pub(crate) fn configure_listener(&self, number: usize, settings: dynamomini_resp::Settings) {
         let RunningNode { node, world, .. } = &self.running[&number];
         self.listeners.open(number, node, settings, &world.env());
     }

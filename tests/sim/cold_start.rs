@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use dynamomini::model::hash::ClusterHash;
-use dynamomini::model::version::Ballot;
-use dynamomini::placement::layout::Change;
-use dynamomini::storage::Durability;
 use dynamomini::types::Namespace;
-use dynamomini::wire::rpc::{Reply as NodeReply, Request};
+use dynamomini_model::hash::ClusterHash;
+use dynamomini_model::version::Ballot;
+use dynamomini_placement::layout::Change;
+use dynamomini_storage::Durability;
+use dynamomini_wire::rpc::{Reply as NodeReply, Request};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Cluster, Setup, address, node};

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
-use dynamomini::net::{Connection, Expect};
+use dynamomini_transport::{Connection, Expect};
 use futures_util::future::join_all;
 use rand::Rng;
 use tokio::time::{Instant, sleep, timeout};

@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use dynamomini::client::{Client, ErrorKind, GetOptions, PutOptions, SetOptions};
-use dynamomini::storage::DiskFaults;
 use dynamomini::types::Consistency;
+use dynamomini_storage::DiskFaults;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -300,7 +300,7 @@ fn invalid_key_rejects_whole_command() {
     simulate(1, 0.0, |simulation| async move {
         let cluster = start(simulation, three_nodes()).await;
         let mut client = cluster.listeners.connection(1);
-        for (case, invalid) in [String::new(), "x".repeat(dynamomini::limits::KEY_MAX + 1)].iter().enumerate() {
+        for (case, invalid) in [String::new(), "x".repeat(dynamomini_common::limits::KEY_MAX + 1)].iter().enumerate() {
             assert_eq!(client.call("SET old v").await, Reply::ok());
             let deleted = client.call(&format!("DEL old {invalid}")).await;
             let expected = Reply::Integer(deleted.is_error().into());

@@ -3,14 +3,14 @@
 use bytes::Bytes;
 use dynamomini::client::{Client, PutOptions};
 use dynamomini::cluster::NamespaceSettings;
-use dynamomini::model::hash::ClusterHash;
-use dynamomini::model::record;
-use dynamomini::model::version::{Actor, Context, Dot, RequestId, Siblings, Stamp, Version};
-use dynamomini::placement::anchor;
-use dynamomini::placement::layout::{Change, Stage};
 use dynamomini::types::{ConflictPolicy, Epoch, Namespace};
-use dynamomini::wire::blob::Blob;
-use dynamomini::wire::rpc::{ReplicaWrite, Reply, Request, StorageKeyRef};
+use dynamomini_model::hash::ClusterHash;
+use dynamomini_model::record;
+use dynamomini_model::version::{Actor, Context, Dot, RequestId, Siblings, Stamp, Version};
+use dynamomini_placement::anchor;
+use dynamomini_placement::layout::{Change, Stage};
+use dynamomini_wire::blob::Blob;
+use dynamomini_wire::rpc::{ReplicaWrite, Reply, Request, StorageKeyRef};
 
 use crate::cluster::{Cluster, Setup, node};
 use crate::fixtures::library::{eventually, three_nodes, with_cluster};

@@ -4,9 +4,10 @@
 use std::time::Duration;
 
 use dynamomini::client::{CausalContext, Client, GetOptions, PutOptions, SetOptions, Written};
-use dynamomini::common::coverage::{self, Branch};
-use dynamomini::storage::Durability;
 use dynamomini::types::{Condition, Consistency, Copies, Namespace};
+use dynamomini_common::coverage;
+use dynamomini_common::coverage::Branch;
+use dynamomini_storage::Durability;
 use futures_util::future::{join, join_all};
 use rand::RngExt;
 use tokio::time::Instant;

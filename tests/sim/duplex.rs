@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dynamomini::net::{Handler, Incoming, Link, LinkSettings, LinkState, NetError};
+use dynamomini_transport::{Handler, Incoming, Link, LinkSettings, LinkState, NetError};
 use futures_util::future::{join, join_all, join3};
 use tokio::time::{Instant, sleep};
 
@@ -116,7 +116,7 @@ fn connection_survives_idling_and_carries_large_replies() {
         [&one, &other].iter().for_each(|node| node.endpoint.serve(Slow(200_000)));
 
         let links = [link(&one, 2), link(&other, 1)];
-        sleep(2 * dynamomini::limits::IDLE_CONNECTION_TIMEOUT).await;
+        sleep(2 * dynamomini_transport::limits::IDLE_CONNECTION_TIMEOUT).await;
         assert_eq!([&one, &other].map(|node| node.endpoint.counters().reconnects.get()), [0, 0]);
         for link in &links {
             assert_eq!(link.request_bytes(DRAIN_TIME, "small".into()).await.unwrap().len(), 200_000);

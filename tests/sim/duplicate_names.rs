@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use dynamomini::client::PutOptions;
-use dynamomini::storage::Durability;
-use dynamomini::wire::gossip::MemberState;
+use dynamomini_storage::Durability;
+use dynamomini_wire::gossip::MemberState;
 
 use crate::cluster::{Cluster, Setup};
 use crate::network::Conditions;

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dynamomini::common::coverage::{self, Branch};
 use dynamomini::types::Namespace;
+use dynamomini_common::coverage;
+use dynamomini_common::coverage::Branch;
 use futures_util::future::{join, join_all};
 use rand::RngExt;
 use tokio::time::{Instant, sleep};

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dynamomini::client::{CausalContext, Client, PutOptions};
-use dynamomini::limits;
-use dynamomini::membership::swim::Config;
-use dynamomini::model::record;
-use dynamomini::placement::layout::Change;
-use dynamomini::storage::{Durability, Mutation, StorageKey};
 use dynamomini::types::{Consistency, Namespace};
-use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
-use dynamomini::wire::gc::GcReport;
-use dynamomini::wire::sync::RepairRequest;
+use dynamomini_coordinator::limits;
+use dynamomini_membership::swim::Config;
+use dynamomini_model::record;
+use dynamomini_placement::layout::Change;
+use dynamomini_storage::{Durability, Mutation, StorageKey};
+use dynamomini_wire::examine::{ExamineReply, ExamineRequest};
+use dynamomini_wire::gc::GcReport;
+use dynamomini_wire::sync::RepairRequest;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
@@ -261,7 +261,7 @@ fn scan_hides_a_stale_value_behind_an_omitted_tombstone() {
         assert_eq!(redis.pipeline(&["SET deleted v", "SET live v"]).await, [Reply::ok(), Reply::ok()]);
         sleep(Duration::from_secs(1)).await;
 
-        let hash = dynamomini::model::hash::ClusterHash::new(&cluster.info.cluster);
+        let hash = dynamomini_model::hash::ClusterHash::new(&cluster.info.cluster);
         let bucket = cluster.info.partitions.bucket_of(hash.position(&Namespace::default(), b"deleted"));
         let key = StorageKey { bucket, key: record::namespaced_key(&Namespace::default(), b"deleted") };
         let engine = &cluster.engines()[&1];

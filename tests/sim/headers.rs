@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use dynamomini::model::collection::MAGIC;
-use dynamomini::storage::Durability;
+use dynamomini_collections::MAGIC;
+use dynamomini_storage::Durability;
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Setup};

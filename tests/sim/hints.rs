@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dynamomini::client::{Client, GetOptions, PutOptions};
-use dynamomini::model::hash::ClusterHash;
-use dynamomini::placement::layout::Change;
-use dynamomini::placement::view::ClusterView;
-use dynamomini::storage::{DiskFaults, Durability, Mutation, StorageKey};
 use dynamomini::types::{Bucket, Consistency, NodeName};
+use dynamomini_model::hash::ClusterHash;
+use dynamomini_placement::layout::Change;
+use dynamomini_placement::view::ClusterView;
+use dynamomini_storage::{DiskFaults, Durability, Mutation, StorageKey};
 use futures_util::future::join_all;
 use rand::RngExt;
 use rand::rngs::StdRng;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
+use dynamomini_wire::examine::{ExamineReply, ExamineRequest};
 use tokio::time::sleep;
 
 use crate::cluster::{Setup, node};

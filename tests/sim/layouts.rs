@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use dynamomini::placement::view::ClusterView;
 use dynamomini::types::NodeName;
+use dynamomini_placement::view::ClusterView;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::Cluster;

@@ -7,10 +7,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dynamomini::common::env::Env;
-use dynamomini::node::{DisconnectReason, Node, RedisMeters};
-use dynamomini::resp::{PipelineOrder, ScriptSettings, Settings, StreamListener};
 use dynamomini::types::Namespace;
+use dynamomini_common::env::Env;
+use dynamomini_node::{DisconnectReason, Node, RedisMeters};
+use dynamomini_resp::{PipelineOrder, ScriptSettings, Settings, StreamListener};
 
 use crate::linearizability::workload::Servers;
 use crate::resp_client::Connection;

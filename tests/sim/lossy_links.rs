@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dynamomini::client::Client;
-use dynamomini::doctor::{self, Kind, QueryResult};
-use dynamomini::net::TransportSettings;
-use dynamomini::node::Timeouts;
 use dynamomini::types::Namespace;
-use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
+use dynamomini_doctor as doctor;
+use dynamomini_doctor::{Kind, QueryResult};
+use dynamomini_node::Timeouts;
+use dynamomini_transport::TransportSettings;
+use dynamomini_wire::examine::{ExamineReply, ExamineRequest};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 

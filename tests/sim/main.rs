@@ -49,7 +49,6 @@ mod gossip;
 mod headers;
 mod hints;
 mod jobs;
-mod kv;
 mod library;
 mod lossy_links;
 mod membership;

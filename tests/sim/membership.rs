@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use dynamomini::wire::gossip::MemberState;
+use dynamomini_wire::gossip::MemberState;
 use tokio::time::Instant;
 
 use crate::cluster::{Cluster, address};

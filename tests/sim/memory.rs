@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use dynamomini::client::{BatchPut, CausalContext, PutOptions, ScanOptions};
-use dynamomini::common::coverage::{self, Branch};
-use dynamomini::storage::{Durability, MemoryProbe, MemoryUsage};
 use dynamomini::types::Namespace;
+use dynamomini_common::coverage;
+use dynamomini_common::coverage::Branch;
+use dynamomini_storage::{Durability, MemoryProbe, MemoryUsage};
 use futures_util::future::join_all;
 use tokio::time::sleep;
 

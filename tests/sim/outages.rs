@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use dynamomini::placement::layout::Change;
-use dynamomini::resp::Settings;
-use dynamomini::storage::{DiskFaults, Durability};
 use dynamomini::types::{Consistency, Namespace, NamespacePolicy};
+use dynamomini_placement::layout::Change;
+use dynamomini_resp::Settings;
+use dynamomini_storage::{DiskFaults, Durability};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, Setup, address, node};

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use dynamomini::client::{Client, SetOptions};
 use dynamomini::cluster::NamespaceSettings;
-use dynamomini::limits;
 use dynamomini::types::{Consistency, Namespace};
+use dynamomini_commands::limits;
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Setup};

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use dynamomini::client::{ClientError, GetOptions, PutOptions};
-use dynamomini::node::AdmissionLimits;
 use dynamomini::types::Consistency;
-use dynamomini::wire::rpc::ServeError;
+use dynamomini_node::AdmissionLimits;
+use dynamomini_wire::rpc::ServeError;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep_until};
 

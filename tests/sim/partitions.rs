@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use dynamomini::client::{Client, ErrorKind, GetOptions, LastWriteWins, OrMap, PutOptions, SetOptions};
-use dynamomini::limits;
 use dynamomini::types::{Consistency, Namespace};
+use dynamomini_common::limits;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup, address};

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use dynamomini::limits;
-use dynamomini::resp::{GapPolicy, Mode, Settings};
-use dynamomini::storage::Durability;
 use dynamomini::types::Namespace;
+use dynamomini_node::limits;
+use dynamomini_resp::{GapPolicy, Mode, Settings};
+use dynamomini_storage::Durability;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Cluster, Setup};

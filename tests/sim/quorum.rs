@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use dynamomini::client::{GetOptions, PutOptions};
-use dynamomini::storage::{Mutation, StorageKey};
 use dynamomini::types::Consistency;
+use dynamomini_storage::{Mutation, StorageKey};
 
 use crate::cluster::{Cluster, address};
 use crate::network::Conditions;

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use dynamomini::client::{Client, ErrorKind};
 use dynamomini::cluster::NamespaceSettings;
-use dynamomini::common::knobs::Knob;
-use dynamomini::model::internal_key::InternalKey;
-use dynamomini::resp::Settings;
-use dynamomini::storage::{DiskFaults, Durability, Health, MemoryProbe, MemoryUsage};
 use dynamomini::types::{EvictionPolicy, Namespace};
-use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
+use dynamomini_common::knobs::Knob;
+use dynamomini_model::internal_key::InternalKey;
+use dynamomini_resp::Settings;
+use dynamomini_storage::{DiskFaults, Durability, Health, MemoryProbe, MemoryUsage};
+use dynamomini_wire::examine::{ExamineReply, ExamineRequest};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, Setup, address, node};

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use dynamomini::client::{Client, ErrorKind, GetOptions};
 use dynamomini::cluster::NamespaceSettings;
-use dynamomini::model::rate_limits::{RateLimits, RateTable, Rates};
-use dynamomini::node::AdmissionLimits;
-use dynamomini::resp::Settings;
 use dynamomini::types::{Consistency, Namespace, RateLimit};
-use dynamomini::wire::blob::Blob;
-use dynamomini::wire::rpc::{GetRequest, Reply as WireReply, Request, ServeError};
+use dynamomini_model::rate_limits::{RateLimits, RateTable, Rates};
+use dynamomini_node::AdmissionLimits;
+use dynamomini_resp::Settings;
+use dynamomini_wire::blob::Blob;
+use dynamomini_wire::rpc::{GetRequest, Reply as WireReply, Request, ServeError};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until};
 

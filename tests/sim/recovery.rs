@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{CausalContext, Client, GetOptions, PutOptions};
-use dynamomini::model::hash::ClusterHash;
-use dynamomini::model::version::Dot;
-use dynamomini::storage::{DiskFaults, Durability, Engine, MemorySnapshot, Mutation, StorageKey};
 use dynamomini::types::{Bucket, Consistency, NodeName};
-use dynamomini::wire::status::NodeStatus;
+use dynamomini_model::hash::ClusterHash;
+use dynamomini_model::version::Dot;
+use dynamomini_storage::{DiskFaults, Durability, Engine, MemorySnapshot, Mutation, StorageKey};
+use dynamomini_wire::status::NodeStatus;
 use rand::RngExt;
 use rand::rngs::StdRng;
 

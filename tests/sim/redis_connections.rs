@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use dynamomini::limits;
-use dynamomini::resp::{PipelineOrder, Settings};
+use dynamomini_resp::{PipelineOrder, Settings, limits};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Cluster, Setup, address};

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use dynamomini::client::PutOptions;
-use dynamomini::node::RedisMapping;
-use dynamomini::resp::Settings;
 use dynamomini::types::Namespace;
+use dynamomini_node::RedisMapping;
+use dynamomini_resp::Settings;
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, Setup};

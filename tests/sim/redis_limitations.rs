@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use dynamomini::client::Client;
-use dynamomini::limits;
-use dynamomini::resp::{Mode, Settings};
-use dynamomini::wire::examine::{ExamineReply, ExamineRequest, RedisLimitation};
+use dynamomini_resp::{Mode, Settings};
+use dynamomini_wire::examine::{ExamineReply, ExamineRequest, RedisLimitation};
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Setup, node};
@@ -136,16 +135,22 @@ fn record_is_bounded_and_expires() {
         }
 
         let recorded = limitations(&client).await;
-        assert_eq!(recorded.len(), limits::REDIS_LIMITATION_SUBJECTS_MAX + 2);
+        assert_eq!(recorded.len(), dynamomini_node::limits::REDIS_LIMITATION_SUBJECTS_MAX + 2);
         assert_eq!(recorded.iter().map(|hit| hit.count).sum::<u64>(), 200);
         for text in recorded.iter().flat_map(|hit| hit.clients.iter().chain([&hit.subject])) {
-            assert!(text.len() < 2 * limits::REDIS_LIMITATION_NAME_MAX && !text.contains(char::is_control), "{text}");
+            assert!(
+                text.len() < 2 * dynamomini_resp::limits::REDIS_LIMITATION_NAME_MAX && !text.contains(char::is_control),
+                "{text}"
+            );
         }
         let blocking = recorded.iter().find(|hit| hit.subject == "BLPOP").unwrap();
-        assert_eq!((blocking.count, blocking.clients.len()), (100, limits::REDIS_LIMITATION_CLIENTS_MAX));
+        assert_eq!(
+            (blocking.count, blocking.clients.len()),
+            (100, dynamomini_node::limits::REDIS_LIMITATION_CLIENTS_MAX)
+        );
         assert!(blocking.clients[2].starts_with("99x") && blocking.clients[2].contains(" at 127.0.0.1 (user "));
 
-        sleep(limits::REDIS_LIMITATION_RETENTION - Duration::from_secs(60)).await;
+        sleep(dynamomini_node::limits::REDIS_LIMITATION_RETENTION - Duration::from_secs(60)).await;
         send(&cluster, "BLPOP k 0").await;
         sleep(Duration::from_secs(60)).await;
         send(&cluster, "GEOPOS k a").await;

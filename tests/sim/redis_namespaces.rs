@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use dynamomini::common::meter::Value;
-use dynamomini::node::AdmissionLimits;
-use dynamomini::resp::{Settings, Users};
+use dynamomini_common::meter::Value;
+use dynamomini_node::AdmissionLimits;
+use dynamomini_resp::{Settings, Users};
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use dynamomini::resp::{Mode, Settings};
+use dynamomini_resp::{Mode, Settings};
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
@@ -302,7 +302,7 @@ fn repeated_key_is_read_once() {
         let cluster = start(simulation, 4, &settings()).await;
         let (mut reader, mut writer) = (cluster.listeners.connection(1), cluster.listeners.connection(2));
         // These keys do not fit into one request.
-        let read = format!("MGET{}", " k".repeat(dynamomini::limits::BATCH_KEYS_MAX + 1));
+        let read = format!("MGET{}", " k".repeat(dynamomini_common::limits::BATCH_KEYS_MAX + 1));
         // The barriers spread the increments over the time of the read.
         let writes = ["INCR k", "WAIT 0 0"].repeat(20);
         let (values, _) = tokio::join!(reader.call(&read), writer.pipeline(&writes));

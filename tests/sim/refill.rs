@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use dynamomini::client::{Client, GetOptions, PutOptions};
-use dynamomini::common::coverage::{self, Branch};
 use dynamomini::types::Consistency;
+use dynamomini_common::coverage;
+use dynamomini_common::coverage::Branch;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until};
 

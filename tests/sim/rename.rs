@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dynamomini::resp::Settings;
+use dynamomini_resp::Settings;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 

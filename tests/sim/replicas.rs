@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use dynamomini::model::hash::ClusterHash;
-use dynamomini::model::record;
-use dynamomini::placement::view::ClusterView;
-use dynamomini::storage::{Engine, StorageKey};
 use dynamomini::types::{Bucket, NodeId, NodeName};
+use dynamomini_model::hash::ClusterHash;
+use dynamomini_model::record;
+use dynamomini_placement::view::ClusterView;
+use dynamomini_storage::{Engine, StorageKey};
 
 use crate::cluster::Cluster;
 use crate::world::EPOCH_MS;

@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use dynamomini::client::{PutOptions, ScanOptions};
 use dynamomini::cluster::NamespaceSettings;
-use dynamomini::model::hash::ClusterHash;
-use dynamomini::model::version::{Actor, Context, Dot, RequestId, Siblings, Stamp, Version};
-use dynamomini::model::{internal_key, record};
 use dynamomini::types::{Epoch, Namespace};
-use dynamomini::wire::blob::Blob;
-use dynamomini::wire::rpc::{ReplicaWrite, Reply, Request, StorageKeyRef};
+use dynamomini_model::hash::ClusterHash;
+use dynamomini_model::version::{Actor, Context, Dot, RequestId, Siblings, Stamp, Version};
+use dynamomini_model::{internal_key, record};
+use dynamomini_wire::blob::Blob;
+use dynamomini_wire::rpc::{ReplicaWrite, Reply, Request, StorageKeyRef};
 
 use crate::cluster::{Cluster, node};
 use crate::fixtures::library::{three_nodes, with_cluster};

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use dynamomini::client::{Client, GetOptions, PutOptions, ScanOptions};
-use dynamomini::common::coverage::{self, Branch};
-use dynamomini::limits;
-use dynamomini::storage::{Corruption, Durability};
 use dynamomini::types::{Consistency, Namespace};
-use dynamomini::wire::backup::{BackupReply, BackupRequest, MergeRequest, RecordsPageRequest};
-use dynamomini::wire::blob::Blob;
-use dynamomini::wire::rpc::Fetched;
+use dynamomini_common::coverage::Branch;
+use dynamomini_common::{coverage, limits};
+use dynamomini_storage::{Corruption, Durability};
+use dynamomini_wire::backup::{BackupReply, BackupRequest, MergeRequest, RecordsPageRequest};
+use dynamomini_wire::blob::Blob;
+use dynamomini_wire::rpc::Fetched;
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use dynamomini::client::{Client, ClientError, WatchOptions};
-use dynamomini::membership::seal::{EpochKeyring, KeyId};
-use dynamomini::placement::catalog::revocations::{Revocation, RevocationChange};
-use dynamomini::placement::catalog::{Catalog, CatalogChange};
-use dynamomini::placement::layout::Change;
-use dynamomini::resp::{Settings, Users};
-use dynamomini::wire::blob::Blob;
-use dynamomini::wire::gossip::{GossipReply, GossipRequest, Hello, KeyringCommand, MemberState, SecretBlob};
-use dynamomini::wire::layout::{LayoutReply, LayoutRequest, Update, Versions};
-use dynamomini::wire::rpc::{Reply, Request};
+use dynamomini_membership::seal::{EpochKeyring, KeyId};
+use dynamomini_placement::catalog::revocations::{Revocation, RevocationChange};
+use dynamomini_placement::catalog::{Catalog, CatalogChange};
+use dynamomini_placement::layout::Change;
+use dynamomini_resp::{Settings, Users};
+use dynamomini_wire::blob::Blob;
+use dynamomini_wire::gossip::{GossipReply, GossipRequest, Hello, KeyringCommand, MemberState, SecretBlob};
+use dynamomini_wire::layout::{LayoutReply, LayoutRequest, Update, Versions};
+use dynamomini_wire::rpc::{Reply, Request};
 use rcgen::{KeyPair, PublicKeyData};
 use tokio::time::{Instant, sleep, timeout};
 

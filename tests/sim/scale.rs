@@ -7,10 +7,10 @@
 
 use std::time::Duration;
 
-use dynamomini::net::TransportSettings;
-use dynamomini::placement::layout::Change;
-use dynamomini::storage::MemoryProbe;
 use dynamomini::types::Partitions;
+use dynamomini_placement::layout::Change;
+use dynamomini_storage::MemoryProbe;
+use dynamomini_transport::TransportSettings;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster::{Cluster, Setup, address, node};

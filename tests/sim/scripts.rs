@@ -3,14 +3,15 @@
 
 use std::time::Duration;
 
-use dynamomini::placement::quorum::SiteMajorities;
-use dynamomini::resp::{Settings, TransactionMode};
 use dynamomini::types::Namespace;
-use dynamomini::wire::blob::Blob;
-use dynamomini::wire::consensus::{KeyCommand, Operation, Submission};
-use dynamomini::wire::error::ServeError;
-use dynamomini::wire::rpc::{self, Request};
-use dynamomini::wire::script::ScriptRequest;
+use dynamomini_placement::quorum::SiteMajorities;
+use dynamomini_resp::{Settings, TransactionMode};
+use dynamomini_wire::blob::Blob;
+use dynamomini_wire::consensus::{KeyCommand, Operation, Submission};
+use dynamomini_wire::error::ServeError;
+use dynamomini_wire::rpc;
+use dynamomini_wire::rpc::Request;
+use dynamomini_wire::script::ScriptRequest;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use dynamomini::resp::Settings;
-use dynamomini::storage::Durability;
+use dynamomini_resp::Settings;
+use dynamomini_storage::Durability;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Cluster, Setup};

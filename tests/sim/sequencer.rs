@@ -3,16 +3,18 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use dynamomini::common::coverage::{self, Branch};
-use dynamomini::common::knobs::Knob;
-use dynamomini::model::version::Ballot;
-use dynamomini::resp::Settings;
-use dynamomini::storage::{DiskFaults, Durability};
 use dynamomini::types::{Consistency, Namespace, NamespacePolicy};
-use dynamomini::wire::atomic::{Bundle, Relay, Transaction};
-use dynamomini::wire::blob::Blob;
-use dynamomini::wire::gossip::MemberState;
-use dynamomini::wire::rpc::{self, Request};
+use dynamomini_common::coverage;
+use dynamomini_common::coverage::Branch;
+use dynamomini_common::knobs::Knob;
+use dynamomini_model::version::Ballot;
+use dynamomini_resp::Settings;
+use dynamomini_storage::{DiskFaults, Durability};
+use dynamomini_wire::atomic::{Bundle, Relay, Transaction};
+use dynamomini_wire::blob::Blob;
+use dynamomini_wire::gossip::MemberState;
+use dynamomini_wire::rpc;
+use dynamomini_wire::rpc::Request;
 use futures_util::future::{join, join_all, join3};
 use rand::RngExt;
 use tokio::time::{Instant, sleep};

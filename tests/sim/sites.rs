@@ -6,12 +6,14 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use dynamomini::client::{Client, GetOptions, PutOptions, SetOptions};
-use dynamomini::common::coverage::{self, Branch};
-use dynamomini::placement::layout::Change;
-use dynamomini::storage::{DiskFaults, Durability};
 use dynamomini::types::{Consistency, Namespace};
-use dynamomini::wire::backup::{BackupReply, BackupRequest, RecordsPageRequest};
-use dynamomini::wire::rpc::{self, Request};
+use dynamomini_common::coverage;
+use dynamomini_common::coverage::Branch;
+use dynamomini_placement::layout::Change;
+use dynamomini_storage::{DiskFaults, Durability};
+use dynamomini_wire::backup::{BackupReply, BackupRequest, RecordsPageRequest};
+use dynamomini_wire::rpc;
+use dynamomini_wire::rpc::Request;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 

@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
-use dynamomini::common::coverage::{self, Branch};
-use dynamomini::common::knobs::Knob;
-use dynamomini::model::internal_key::InternalKey;
-use dynamomini::model::record;
-use dynamomini::model::version::Ballot;
-use dynamomini::storage::{DiskFaults, Durability};
 use dynamomini::types::Namespace;
-use dynamomini::wire::backup::{BackupReply, BackupRequest, RecordsPageRequest};
-use dynamomini::wire::blob::Blob;
-use dynamomini::wire::consensus::{Prepare, Prepared};
-use dynamomini::wire::rpc::{Reply, Request, StorageKeyRef};
+use dynamomini_common::coverage;
+use dynamomini_common::coverage::Branch;
+use dynamomini_common::knobs::Knob;
+use dynamomini_model::internal_key::InternalKey;
+use dynamomini_model::record;
+use dynamomini_model::version::Ballot;
+use dynamomini_storage::{DiskFaults, Durability};
+use dynamomini_wire::backup::{BackupReply, BackupRequest, RecordsPageRequest};
+use dynamomini_wire::blob::Blob;
+use dynamomini_wire::consensus::{Prepare, Prepared};
+use dynamomini_wire::rpc::{Reply, Request, StorageKeyRef};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 

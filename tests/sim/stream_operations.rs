@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use dynamomini::cluster::NamespaceSettings;
-use dynamomini::model::collection::Audit;
-use dynamomini::resp::{Settings, Users};
 use dynamomini::types::Namespace;
+use dynamomini_collections::Audit;
+use dynamomini_resp::{Settings, Users};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::Cluster;

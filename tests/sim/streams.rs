@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use dynamomini::resp::Settings;
 use dynamomini::types::Namespace;
+use dynamomini_resp::Settings;
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, second_namespace};

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{CausalContext, Client, GetOptions, PutOptions};
-use dynamomini::model::hash::ClusterHash;
-use dynamomini::model::record;
-use dynamomini::model::version::{Actor, Context, Dot, NewVersion, RequestId, Siblings, Stamp};
-use dynamomini::storage::{Mutation, StorageKey};
 use dynamomini::types::{Bucket, Consistency, Epoch, NodeId};
+use dynamomini_model::hash::ClusterHash;
+use dynamomini_model::record;
+use dynamomini_model::version::{Actor, Context, Dot, NewVersion, RequestId, Siblings, Stamp};
+use dynamomini_storage::{Mutation, StorageKey};
 use rand::RngExt;
 use rand::rngs::StdRng;
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
-use dynamomini::common::env::Env;
-use dynamomini::net::{
+use dynamomini_common::env::Env;
+use dynamomini_transport::{
     BindConfig, Connection, Endpoint, EndpointKeys, Expect, FIRST_PROTOCOL, Handler, Incoming, Link, LinkSettings,
     PemFile, Socket, TlsMaterial, TransportSettings,
 };

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use dynamomini::client::Client;
-use dynamomini::common::knobs::Knob;
-use dynamomini::model::collection::{Audit, Root};
-use dynamomini::model::internal_key::InternalKey;
 use dynamomini::types::Namespace;
+use dynamomini_collections::{Audit, Root};
+use dynamomini_common::knobs::Knob;
+use dynamomini_model::internal_key::InternalKey;
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dynamomini::client::{Client, Found, GetOptions, PutOptions, Resume, SetOptions, Watch, WatchOptions};
-use dynamomini::storage::{DiskFaults, Durability};
 use dynamomini::types::Consistency;
+use dynamomini_storage::{DiskFaults, Durability};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::{sleep, timeout};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dynamomini::resp::{Mode, Settings};
+use dynamomini_resp::{Mode, Settings};
 use futures_util::future::join_all;
 use tokio::time::sleep;
 

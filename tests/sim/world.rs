@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use dynamomini::common::env::{BoxTask, Env, World};
+use dynamomini_common::env::{BoxTask, Env, World};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use ring::digest;

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use dynamomini::membership::members::gossip::GossipParts;
-use dynamomini::membership::swim::Config;
-use dynamomini::net::{Datagrams, TlsMaterial, Udp, tls};
-use dynamomini::wire::rpc::MemberInfo;
+use dynamomini_membership::members::gossip::GossipParts;
+use dynamomini_membership::swim::Config;
+use dynamomini_transport::{Datagrams, TlsMaterial, Udp, tls};
+use dynamomini_wire::rpc::MemberInfo;
 
 pub(crate) fn on_loopback(config: Config, member: &MemberInfo, material: TlsMaterial) -> GossipParts {
     let socket = Udp::bind("127.0.0.1:0".parse().unwrap()).unwrap();

@@ -10,7 +10,7 @@ mod source;
 use std::fs;
 use std::path::Path;
 
-use dynamomini::common::coverage::Branch;
+use dynamomini_common::coverage::Branch;
 
 use crate::source::{Source, Violation};
 

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use dynamomini_client::{Client, SetOptions};
+use dynamomini_collections as collections;
+use dynamomini_collections::Value;
 use dynamomini_common::env::Env;
-use dynamomini_model::collection;
-use dynamomini_model::collection::Value;
 use dynamomini_model::types::{Consistency, Namespace};
 use futures_util::future::LocalBoxFuture;
 use tokio::time::Instant;
@@ -203,7 +203,7 @@ async fn run_import(
 
 fn is_stream(entry: &BatchEntry) -> bool {
     let mut values = entry.writes.iter().flat_map(|writes| &writes.values);
-    values.any(|timed| collection::is_stream(&timed.value))
+    values.any(|timed| collections::is_stream(&timed.value))
         || entry.large.as_ref().is_some_and(|large| matches!(large.value, Value::Stream(_)))
 }
 

@@ -4,8 +4,8 @@
 use std::io::{Cursor, Read, Write};
 
 use bytes::Bytes;
+use dynamomini_collections::rdb::testing::{AOF_BASE, REDIS_8};
 use dynamomini_common::text::encodings;
-use dynamomini_model::rdb::testing::{AOF_BASE, REDIS_8};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use proptest::prelude::*;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dynamomini_model::collection::{Audit, EncodedValue, Inventory, Pages, Value};
+use dynamomini_collections::{Audit, EncodedValue, Inventory, Pages, Value};
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::internal_key::InternalKey;
 use dynamomini_model::record;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use dynamomini_collections::{EncodedValue, Header};
 use dynamomini_common::knobs::Knob;
-use dynamomini_model::collection::{EncodedValue, Header};
 use dynamomini_model::event_flags::{EventFlag, EventFlags};
 use dynamomini_model::internal_key::PageSource;
 use dynamomini_model::permission::Permission;

@@ -9,7 +9,7 @@ use std::time::Duration;
 pub(super) use all_keys::AllKeys;
 pub use all_keys::TOO_MANY_KEYS;
 use bytes::Bytes;
-use dynamomini_model::collection::EncodedValue;
+use dynamomini_collections::EncodedValue;
 use dynamomini_model::event_flags::{EventFlag, EventFlags};
 use dynamomini_model::internal_key::PageSource;
 use dynamomini_model::permission::Permission;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dynamomini_model::collection::EncodedValue;
+use dynamomini_collections::EncodedValue;
 use dynamomini_model::internal_key::PageSource;
 use dynamomini_model::permission::Permission;
 use dynamomini_wire::command::{Inputs, KeyChange, KeyPage, LiveValue};

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use dynamomini_model::collection::{Header, Inventory};
+use dynamomini_collections::{Header, Inventory};
 use dynamomini_model::internal_key::first_number;
 
 use super::*;

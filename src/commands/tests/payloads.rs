@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use dynamomini_collections::rdb::testing::{OLD_STREAM, REDIS_8, VALKEY_9, bodies_of, payload};
 use dynamomini_common::time_bounds::TimeBounds;
-use dynamomini_model::rdb::testing::{OLD_STREAM, REDIS_8, VALKEY_9, bodies_of, payload};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};

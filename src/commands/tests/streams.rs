@@ -1,7 +1,7 @@
 //! Stream commands on pages. `tests/resp` compares the replies on small streams with those of Redis.
 
-use dynamomini_model::collection::stream::{Consumer, Group, PendingEntry, Stream, StreamEntry, StreamId};
-use dynamomini_model::collection::{Audit, DECODED_MEMBERS, EncodedValue, Header, Inventory};
+use dynamomini_collections::stream::{Consumer, Group, PendingEntry, Stream, StreamEntry, StreamId};
+use dynamomini_collections::{Audit, DECODED_MEMBERS, EncodedValue, Header, Inventory};
 
 use super::collections::run_cold;
 use super::*;

@@ -1,7 +1,7 @@
 //! `BITFIELD`, which treats a string as an array of big-endian integers of any width.
 
 use bytes::{Bytes, BytesMut};
-use dynamomini_model::collection::Value;
+use dynamomini_collections::Value;
 
 use crate::args::{integer, is};
 use crate::reply::{CommandError, CommandResult, Reply};

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
-use dynamomini_model::collection::Value;
+use dynamomini_collections::Value;
 
 use crate::args::{index_range, integer, is};
 use crate::limits;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use dynamomini_model::collection::ValueKind;
+use dynamomini_collections::ValueKind;
 
 use crate::args::{Args, float};
 use crate::reply::{CommandError, CommandResult, Reply};

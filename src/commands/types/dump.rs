@@ -2,10 +2,10 @@
 //! DynamoMini's stored encoding plus a checksum. `RENAME` sends such payloads, and `DUMP` returned them up to release 0.4.0.
 
 use bytes::Bytes;
+use dynamomini_collections::rdb::{DumpValue, Payload, RdbError, hash_expiry, payload_of};
+use dynamomini_collections::stream::Stream;
+use dynamomini_collections::{CollectionError, EncodedValue, Value};
 use dynamomini_common::time_bounds::TimeBounds;
-use dynamomini_model::collection::stream::Stream;
-use dynamomini_model::collection::{CollectionError, EncodedValue, Value};
-use dynamomini_model::rdb::{DumpValue, Payload, RdbError, hash_expiry, payload_of};
 use dynamomini_wire::command::Expiry;
 use ring::digest;
 

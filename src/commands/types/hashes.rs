@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use dynamomini_model::collection::{EncodedValue, Member, ValueKind};
+use dynamomini_collections::{EncodedValue, Member, ValueKind};
 
 use crate::args::{float, integer};
 use crate::reply::{CommandError, CommandResult, Reply};

@@ -1,7 +1,7 @@
 //! Commands on strings that hold a HyperLogLog [sketch](crate::sketch).
 
 use bytes::Bytes;
-use dynamomini_model::collection::Value;
+use dynamomini_collections::Value;
 
 use crate::limits;
 use crate::reply::{CommandError, CommandResult, Reply};

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use dynamomini_model::collection::{EncodedValue, Value, ValueKind, by_score};
+use dynamomini_collections::{EncodedValue, Value, ValueKind, by_score};
 
 use crate::args::{Args, float, integer, is, limit};
 use crate::reply::{CommandError, CommandResult, Reply};

@@ -1,7 +1,7 @@
 //! Commands on keys of any type.
 
 use bytes::Bytes;
-use dynamomini_model::collection::{EncodedValue, ValueKind};
+use dynamomini_collections::{EncodedValue, ValueKind};
 
 use crate::args::{integer, is};
 use crate::reply::{CommandError, CommandResult, Reply};

@@ -1,7 +1,7 @@
 //! Commands on lists.
 
 use bytes::Bytes;
-use dynamomini_model::collection::{EncodedValue, Member, Position, ValueKind};
+use dynamomini_collections::{EncodedValue, Member, Position, ValueKind};
 
 use crate::args::{index_range, integer, is, parse_count};
 use crate::reply::{CommandError, CommandResult, Reply};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use dynamomini_model::collection::{Edit, EncodedValue, Entry, Member, Position, ValueKind};
+use dynamomini_collections::{Edit, EncodedValue, Entry, Member, Position, ValueKind};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::index;

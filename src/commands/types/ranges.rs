@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use dynamomini_model::collection::{EncodedValue, Member, Value, ValueKind, by_score};
+use dynamomini_collections::{EncodedValue, Member, Value, ValueKind, by_score};
 
 use crate::args::{float, index_range, integer, is};
 use crate::reply::{CommandError, CommandResult, Reply};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use dynamomini_model::collection::{EncodedValue, Member, ValueKind};
+use dynamomini_collections::{EncodedValue, Member, ValueKind};
 
 use crate::args::{float, is, parse_count};
 use crate::reply::{CommandError, CommandResult, Reply, format_score};

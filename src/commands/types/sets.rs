@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use dynamomini_model::collection::{Member, Value, ValueKind};
+use dynamomini_collections::{Member, Value, ValueKind};
 
 use crate::args::{integer, limit, parse_count};
 use crate::reply::{CommandError, CommandResult, Reply};

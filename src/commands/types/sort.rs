@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use std::ops::Range;
 
 use bytes::Bytes;
-use dynamomini_model::collection::{EncodedValue, Value, ValueKind};
+use dynamomini_collections::{EncodedValue, Value, ValueKind};
 use dynamomini_wire::command::Expiry;
 
 use crate::args::{float, integer, is};

@@ -3,9 +3,9 @@
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
+use dynamomini_collections::{EncodedValue, Value};
 use dynamomini_common::limits;
 use dynamomini_common::time_bounds::TimeBounds;
-use dynamomini_model::collection::{EncodedValue, Value};
 use dynamomini_wire::command::Expiry;
 
 use crate::args::{float, index_range, integer, is};

@@ -18,7 +18,3 @@ mod tests;
 pub use datagram::{DropReason, OVERHEAD, Opened, Opener, ProcessId, Sealer};
 pub use epoch::EpochKeyring;
 pub use keyring::{Key, KeyEntry, KeyId, Keyring, KeyringError};
-
-/// Deprecated alias for [`ProcessId`].
-#[deprecated(note = "use `ProcessId`")]
-pub type Boot = ProcessId;

@@ -63,10 +63,6 @@ pub struct Bucket(pub u32);
 impl Bucket {
     /// The bucket for a node's internal data, including hints. It is not part of the hash space.
     pub const SYSTEM: Self = Self(u32::MAX);
-
-    /// The former name of [`Bucket::SYSTEM`].
-    #[deprecated(note = "use `Bucket::SYSTEM`")]
-    pub const HINTS: Self = Self::SYSTEM;
 }
 
 impl fmt::Display for Bucket {
@@ -158,18 +154,6 @@ impl Partitions {
         Some(PartitionId(partition.0 >> extra_bits))
     }
 
-    /// The former name of [`Self::containing`].
-    #[deprecated(note = "use `Partitions::containing`")]
-    pub fn around(self, partition: PartitionId) -> Option<PartitionId> {
-        self.containing(partition)
-    }
-
-    /// The former name of [`Self::index_of`].
-    #[deprecated(note = "use `Partitions::index_of`")]
-    pub fn place(self, partition: PartitionId) -> Option<usize> {
-        self.index_of(partition)
-    }
-
     /// Returns the index of `partition`, or `None` if it belongs to a different partition count.
     pub fn index_of(self, partition: PartitionId) -> Option<usize> {
         (partition.bits() == self.bits()).then(|| usize::try_from(partition.number()).ok())?
@@ -178,12 +162,6 @@ impl Partitions {
     /// Returns the count after splitting every partition in half, or `None` if that exceeds the limit.
     pub fn doubled(self) -> Option<Self> {
         Self::new(self.0 * 2).ok()
-    }
-
-    /// The earlier name of [`Self::doubled`].
-    #[deprecated(note = "use `Partitions::doubled`")]
-    pub fn halved(self) -> Option<Self> {
-        self.doubled()
     }
 
     fn bits(self) -> u32 {

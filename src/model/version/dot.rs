@@ -74,13 +74,6 @@ impl RequestId {
     pub fn without_retry_flag(self) -> Self {
         Self { sequence: self.sequence & !Self::RETRY_FLAG, ..self }
     }
-
-    /// The earlier name of [`Self::without_retry_flag`].
-    #[must_use]
-    #[deprecated(note = "use `RequestId::without_retry_flag`")]
-    pub fn plain(self) -> Self {
-        self.without_retry_flag()
-    }
 }
 
 impl fmt::Display for RequestId {

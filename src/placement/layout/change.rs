@@ -298,15 +298,6 @@ impl Change {
         Ok(with_dead_member)
     }
 
-    /// The earlier name of [`Self::declare_dead`].
-    ///
-    /// # Errors
-    /// Fails in the same cases as [`Self::declare_dead`].
-    #[deprecated(note = "use `Change::declare_dead`")]
-    pub fn give_up(&self, layout: &Layout) -> Result<Layout, ChangeError> {
-        self.declare_dead(layout)
-    }
-
     /// Returns the member that this change declares dead, if any.
     pub fn gives_up(&self) -> Option<&NodeName> {
         match self {

@@ -113,10 +113,6 @@ pub enum RingError {
     },
 }
 
-/// The earlier name of [`PartitionCounts`].
-#[deprecated(note = "use `PartitionCounts`")]
-pub type Counts = PartitionCounts;
-
 /// The initial partition count of the cluster, and the count that placement currently uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PartitionCounts {
@@ -341,12 +337,6 @@ impl Ring {
             .collect();
         others.sort_unstable();
         others.into_iter().map(|(.., id)| id).collect()
-    }
-
-    /// The earlier name of [`Ring::fallback_nodes`].
-    #[deprecated(note = "use `Ring::fallback_nodes`")]
-    pub fn stand_ins(&self, partition: PartitionId) -> Vec<NodeId> {
-        self.fallback_nodes(partition)
     }
 
     /// Returns the partitions that `node` owns, in ascending order.

@@ -1,7 +1,7 @@
 //! The properties of a record that a summary adds up.
 
 use bytes::Bytes;
-use dynamomini_model::collection::Header;
+use dynamomini_collections::Header;
 use dynamomini_model::record;
 use dynamomini_model::record::{Lifetime, Outline};
 use dynamomini_model::types::ConflictPolicy;

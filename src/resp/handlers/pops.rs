@@ -1,9 +1,9 @@
 //! The pops that name several keys.
 
+use dynamomini_collections::ValueKind;
 use dynamomini_commands::args::Args;
 use dynamomini_commands::reply::{CommandResult, Reply};
 use dynamomini_commands::types::{joins, lists};
-use dynamomini_model::collection::ValueKind;
 use dynamomini_transport::Permission;
 
 use crate::handlers::reject_several_keys;

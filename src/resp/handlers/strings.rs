@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use dynamomini_collections::Value;
 use dynamomini_commands::args::Args;
 use dynamomini_commands::reply::{CommandResult, Reply};
 use dynamomini_commands::sketch::Sketch;
 use dynamomini_commands::table::MERGE_SKETCH;
 use dynamomini_commands::types::strings::{OnlyIf, SetOptions};
 use dynamomini_commands::types::{hyperloglog, strings};
-use dynamomini_model::collection::Value;
 use dynamomini_wire::command::Expiry;
 
 use crate::handlers::reject_several_keys;

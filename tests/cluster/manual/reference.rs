@@ -1,6 +1,6 @@
 //! Generates the reference sections of the manual from the program, and compares them with the pages.
 
-use dynamomini::limits;
+use dynamomini_common::limits;
 
 use super::{Page, is_recording};
 use crate::http::metrics;
@@ -144,22 +144,22 @@ fn limit_tables() {
             ("Key", size(limits::KEY_MAX)),
             ("Value, including a whole Redis collection", size(limits::VALUE_MAX)),
             ("Members of a Redis collection", count(limits::COLLECTION_MEMBERS_MAX)),
-            ("An entry of a stream", size(limits::STREAM_ENTRY_MAX)),
-            ("The name of a consumer group or consumer", size(limits::STREAM_NAME_MAX)),
+            ("An entry of a stream", size(dynamomini_model::limits::STREAM_ENTRY_MAX)),
+            ("The name of a consumer group or consumer", size(dynamomini_model::limits::STREAM_NAME_MAX)),
             ("Siblings of a key", count(limits::SIBLINGS_MAX)),
             ("Total size of a key's siblings", size(limits::SIBLINGS_BYTES_MAX)),
-            ("Redis command", size(limits::REDIS_COMMAND_MAX)),
-            ("Commands in a Redis transaction", count(limits::REDIS_TRANSACTION_COMMANDS_MAX)),
+            ("Redis command", size(dynamomini_commands::limits::REDIS_COMMAND_MAX)),
+            ("Commands in a Redis transaction", count(dynamomini_resp::limits::REDIS_TRANSACTION_COMMANDS_MAX)),
             (
                 "Arguments of a Redis transaction, each counted with 32 extra bytes",
-                size(limits::REDIS_TRANSACTION_BYTES_MAX),
+                size(dynamomini_resp::limits::REDIS_TRANSACTION_BYTES_MAX),
             ),
-            ("Replies of a Redis transaction", size(limits::REDIS_TRANSACTION_REPLY_MAX)),
+            ("Replies of a Redis transaction", size(dynamomini_commands::limits::REDIS_TRANSACTION_REPLY_MAX)),
             (
                 "Bytes that a Redis transaction scans or copies for one key",
-                format!("{} GiB", limits::REDIS_TRANSACTION_WORK_MAX >> 30),
+                format!("{} GiB", dynamomini_commands::limits::REDIS_TRANSACTION_WORK_MAX >> 30),
             ),
-            ("Backups in one series", count(limits::BACKUP_CHAIN_MAX)),
+            ("Backups in one series", count(dynamomini_backup::limits::BACKUP_CHAIN_MAX)),
         ],
     );
     check_limits(
@@ -167,15 +167,18 @@ fn limit_tables() {
         &[
             ("Nodes", count(limits::MEMBERS_MAX)),
             ("Namespaces", count(limits::NAMESPACES_MAX)),
-            ("Dropped namespaces that returning nodes delete", count(limits::DROPPED_NAMESPACES_MAX)),
-            ("Size of the catalog", size(limits::CATALOG_BYTES_MAX)),
+            (
+                "Dropped namespaces that returning nodes delete",
+                count(dynamomini_placement::limits::DROPPED_NAMESPACES_MAX),
+            ),
+            ("Size of the catalog", size(dynamomini_placement::limits::CATALOG_BYTES_MAX)),
             ("Replicas of a key", count(limits::REPLICAS_MAX)),
             ("Partitions", count(limits::PARTITIONS_MAX.try_into().unwrap())),
             ("Node name", size(limits::NODE_NAME_MAX)),
             ("Namespace name", size(limits::NAMESPACE_NAME_MAX)),
-            ("Grants of a client", count(limits::GRANTS_MAX)),
-            ("Revoked keys", count(limits::REVOCATIONS_MAX)),
-            ("File of CRLs", size(limits::CRL_BYTES_MAX)),
+            ("Grants of a client", count(dynamomini_transport::limits::GRANTS_MAX)),
+            ("Revoked keys", count(dynamomini_placement::limits::REVOCATIONS_MAX)),
+            ("File of CRLs", size(dynamomini_transport::limits::CRL_BYTES_MAX)),
         ],
     );
     check_limits(
@@ -189,12 +192,12 @@ fn limit_tables() {
             ),
             (
                 "Unread messages on a node; beyond it, the slowest subscribers are disconnected",
-                size(limits::PUBSUB_QUEUED_BYTES),
+                size(dynamomini_resp::limits::PUBSUB_QUEUED_BYTES),
             ),
             ("Messages that wait for other nodes; beyond it, publishing fails", size(limits::PUBSUB_LOG_BYTES)),
             (
                 "Messages and keyspace events of one transaction in an atomic namespace, with 128 bytes added for each",
-                size(limits::ATOMIC_PUBLISHED_BYTES_MAX),
+                size(dynamomini_atomic::limits::ATOMIC_PUBLISHED_BYTES_MAX),
             ),
             (
                 "Subscriptions on a node, each counted as its name plus 256 bytes",
@@ -202,38 +205,59 @@ fn limit_tables() {
             ),
             (
                 "Distinct patterns on a node, each counted from its first to its last wildcard",
-                size(limits::PUBSUB_PATTERN_BYTES),
+                size(dynamomini_resp::limits::PUBSUB_PATTERN_BYTES),
             ),
         ],
     );
     check_limits(
         "script-limits",
         &[
-            ("Source code of a script", size(limits::SCRIPT_SOURCE_MAX)),
-            ("Reply of a script", size(limits::SCRIPT_OUTPUT_MAX)),
-            ("Nesting depth of a reply, a JSON document or a MessagePack value", count(limits::SCRIPT_NESTING_MAX)),
-            ("Repetitions and captures in a Lua pattern", count(limits::SCRIPT_PATTERN_DEPTH_MAX)),
-            ("Scripts that a node runs at once; further ones wait", count(limits::SCRIPT_THREADS_MAX)),
-            ("Scripts in the cache of a node", count(limits::SCRIPT_CACHE_COUNT_MAX)),
-            ("Total size of the scripts in that cache", size(limits::SCRIPT_CACHE_BYTES_MAX)),
+            ("Source code of a script", size(dynamomini_commands::limits::SCRIPT_SOURCE_MAX)),
+            ("Reply of a script", size(dynamomini_commands::limits::SCRIPT_OUTPUT_MAX)),
+            (
+                "Nesting depth of a reply, a JSON document or a MessagePack value",
+                count(dynamomini_commands::limits::SCRIPT_NESTING_MAX),
+            ),
+            ("Repetitions and captures in a Lua pattern", count(dynamomini_commands::limits::SCRIPT_PATTERN_DEPTH_MAX)),
+            (
+                "Scripts that a node runs at once; further ones wait",
+                count(dynamomini_coordinator::limits::SCRIPT_THREADS_MAX),
+            ),
+            ("Scripts in the cache of a node", count(dynamomini_resp::limits::SCRIPT_CACHE_COUNT_MAX)),
+            ("Total size of the scripts in that cache", size(dynamomini_resp::limits::SCRIPT_CACHE_BYTES_MAX)),
         ],
     );
     check_limits(
         "load-limits",
         &[
-            ("Keys that a node coordinates at once", count(limits::CLIENT_WORK_MAX)),
-            ("Keys that wait for their turn on a node", count(limits::CLIENT_WORK_WAITING_MAX)),
+            ("Keys that a node coordinates at once", count(dynamomini_node::limits::CLIENT_WORK_MAX)),
+            ("Keys that wait for their turn on a node", count(dynamomini_node::limits::CLIENT_WORK_WAITING_MAX)),
             ("Total size of the client requests on a node", size(limits::WORK_BYTES_MAX)),
             ("QUIC connections per node", count(limits::CONNECTIONS_MAX)),
             ("Redis connections per node", count(limits::REDIS_CONNECTIONS_MAX)),
-            ("Commands in flight per Redis connection; further ones wait", count(limits::REDIS_IN_FLIGHT_MAX)),
-            ("Active clients with their own rate limit per node", count(limits::RATE_LIMITED_NAMES_MAX)),
+            (
+                "Commands in flight per Redis connection; further ones wait",
+                count(dynamomini_commands::limits::REDIS_IN_FLIGHT_MAX),
+            ),
+            (
+                "Active clients with their own rate limit per node",
+                count(dynamomini_node::limits::RATE_LIMITED_NAMES_MAX),
+            ),
             ("Unread replies per Redis connection; further commands wait", size(limits::REDIS_CONNECTION_BYTES)),
-            ("Commands that wait for a Redis client to read its replies", size(limits::REDIS_BACKLOG_MAX)),
-            ("Buffers of all Redis connections of a node", size(limits::REDIS_BUFFERS_MAX)),
-            ("Unread replies to writes on a node whose memory is used up", size(limits::REDIS_OVERDRAFT_MAX)),
-            ("`CLIENT LIST` commands in flight per node; further ones wait", count(limits::CLIENT_LISTS_MAX)),
-            ("Watches per node", count(limits::KEY_WATCHERS_MAX)),
+            (
+                "Commands that wait for a Redis client to read its replies",
+                size(dynamomini_resp::limits::REDIS_BACKLOG_MAX),
+            ),
+            ("Buffers of all Redis connections of a node", size(dynamomini_resp::limits::REDIS_BUFFERS_MAX)),
+            (
+                "Unread replies to writes on a node whose memory is used up",
+                size(dynamomini_resp::limits::REDIS_OVERDRAFT_MAX),
+            ),
+            (
+                "`CLIENT LIST` commands in flight per node; further ones wait",
+                count(dynamomini_node::limits::CLIENT_LISTS_MAX),
+            ),
+            ("Watches per node", count(dynamomini_replica::limits::KEY_WATCHERS_MAX)),
         ],
     );
     check_atomic_limits();
@@ -244,15 +268,18 @@ fn check_atomic_limits() {
         "atomic-limits",
         &[
             ("Keys, values and pages that one transaction changes", size(limits::ATOMIC_CHANGED_BYTES_MAX)),
-            ("Keys, values and pages that one transaction reads", size(limits::ATOMIC_LOADED_BYTES_MAX)),
+            (
+                "Keys, values and pages that one transaction reads",
+                size(dynamomini_atomic::limits::ATOMIC_LOADED_BYTES_MAX),
+            ),
             (
                 "Values that the commands of one transaction write in total",
-                size(usize::try_from(limits::ATOMIC_WRITTEN_BYTES_MAX).unwrap()),
+                size(usize::try_from(dynamomini_atomic::limits::ATOMIC_WRITTEN_BYTES_MAX).unwrap()),
             ),
-            ("Transactions that wait on one node", count(limits::ATOMIC_QUEUED_MAX)),
-            ("Blocked clients", count(limits::ATOMIC_WAITERS_MAX)),
-            ("Concurrent backups and exports", count(limits::ATOMIC_SNAPSHOTS_MAX)),
-            ("Concurrent imports of large collections", count(limits::ATOMIC_LEASES_MAX)),
+            ("Transactions that wait on one node", count(dynamomini_atomic::limits::ATOMIC_QUEUED_MAX)),
+            ("Blocked clients", count(dynamomini_atomic::limits::ATOMIC_WAITERS_MAX)),
+            ("Concurrent backups and exports", count(dynamomini_atomic::limits::ATOMIC_SNAPSHOTS_MAX)),
+            ("Concurrent imports of large collections", count(dynamomini_atomic::limits::ATOMIC_LEASES_MAX)),
         ],
     );
 }

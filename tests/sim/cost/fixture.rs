@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use dynamomini::client::Client;
 use dynamomini::cluster::NamespaceSettings;
-use dynamomini::common::knobs::Knob;
-use dynamomini::storage::Durability;
 use dynamomini::types::{EvictionPolicy, Namespace};
+use dynamomini_common::knobs::Knob;
+use dynamomini_storage::Durability;
 use rand::distr::{Alphanumeric, SampleString};
 use tokio::time::sleep;
 

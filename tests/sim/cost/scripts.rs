@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use dynamomini::common::coverage;
-use dynamomini::common::coverage::Branch;
 use dynamomini::types::Namespace;
-use dynamomini::wire::gossip::MemberState;
+use dynamomini_common::coverage;
+use dynamomini_common::coverage::Branch;
+use dynamomini_wire::gossip::MemberState;
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Setup, address};

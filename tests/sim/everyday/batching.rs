@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use dynamomini::client::{BatchPut, CausalContext, Client, GetOptions, PutOptions, SetOptions};
-use dynamomini::storage::{DiskFaults, Durability, Mutation, StorageKey};
 use dynamomini::types::{Condition, Consistency};
+use dynamomini_storage::{DiskFaults, Durability, Mutation, StorageKey};
 use futures_util::future::{join, join_all};
 use tokio::time::Instant;
 
@@ -116,7 +116,7 @@ fn rejected_put_does_not_affect_its_batch() {
         let siblings = (0..40).map(|_| client.put("crowded", "value", PutOptions::default()));
         let (siblings, conditional) = join(join_all(siblings), client.put("taken", "value", if_absent)).await;
 
-        assert_eq!(siblings.iter().filter(|put| put.is_ok()).count(), dynamomini::limits::SIBLINGS_MAX);
+        assert_eq!(siblings.iter().filter(|put| put.is_ok()).count(), dynamomini_common::limits::SIBLINGS_MAX);
         assert!(conditional.is_err());
         assert_eq!(cluster.in_flight(1).await, in_flight);
     });

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use dynamomini::limits;
-use dynamomini::resp::Settings;
+use dynamomini_resp::Settings;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
@@ -108,7 +107,7 @@ fn failed_nodes_are_left_out_promptly() {
         let mut cluster = start(simulation).await;
         let _workers = [connect(&cluster, 2, "app", "second").await, connect(&cluster, 3, "app", "third").await];
         let mut dashboards = Vec::new();
-        for _ in 0..5 * limits::CLIENT_LISTS_MAX {
+        for _ in 0..5 * dynamomini_node::limits::CLIENT_LISTS_MAX {
             dashboards.push(connect(&cluster, 1, "app", "dashboard").await);
         }
         let mut assert_workers = async |expected: &[&str]| {
@@ -117,7 +116,11 @@ fn failed_nodes_are_left_out_promptly() {
                 list.retain(|name| name != "dashboard");
                 assert_eq!(list, expected);
             }
-            assert!(started.elapsed() < limits::CLIENT_LIST_PEER_TIMEOUT * 3 / 2, "{:?}", started.elapsed());
+            assert!(
+                started.elapsed() < dynamomini_node::limits::CLIENT_LIST_PEER_TIMEOUT * 3 / 2,
+                "{:?}",
+                started.elapsed()
+            );
         };
 
         assert_workers(&["second", "third"]).await;
@@ -135,21 +138,21 @@ fn failed_nodes_are_left_out_promptly() {
 fn size_is_limited() {
     simulate(1, 0.0, |simulation| async move {
         let cluster = start(simulation).await;
-        let long = "x".repeat(2 * limits::CLIENT_LIST_NAME_MAX);
+        let long = "x".repeat(2 * dynamomini_resp::limits::CLIENT_LIST_NAME_MAX);
         let mut dashboard = connect(&cluster, 1, "app", "dashboard").await;
         let mut worker = connect(&cluster, 2, "app", &long).await;
         worker.pipeline(&["lib-name", "lib-ver"].map(|name| format!("CLIENT SETINFO {name} {long}"))).await;
         let id = format!(" {}", worker.call("CLIENT ID").await);
         let command = |count: usize| format!("CLIENT LIST ID{}", id.repeat(count));
-        assert_eq!(names(&mut dashboard, &command(1)).await, [&long[..limits::CLIENT_LIST_NAME_MAX]]);
+        assert_eq!(names(&mut dashboard, &command(1)).await, [&long[..dynamomini_resp::limits::CLIENT_LIST_NAME_MAX]]);
 
         // As in Redis, a repeated ID repeats its line.
         for client in [&mut dashboard, &mut worker] {
-            let reply = client.call(&command(limits::CLIENT_LIST_IDS_MAX)).await;
+            let reply = client.call(&command(dynamomini_resp::limits::CLIENT_LIST_IDS_MAX)).await;
             assert!(reply.is_error_with("ERR"), "the list was accepted");
-            assert!(reply.to_string().contains(&limits::CLIENT_LIST_BYTES_MAX.to_string()), "{reply}");
+            assert!(reply.to_string().contains(&dynamomini_node::limits::CLIENT_LIST_BYTES_MAX.to_string()), "{reply}");
         }
-        let reply = dashboard.call(&command(limits::CLIENT_LIST_IDS_MAX + 1)).await;
+        let reply = dashboard.call(&command(dynamomini_resp::limits::CLIENT_LIST_IDS_MAX + 1)).await;
         assert!(reply.is_error_with("ERR CLIENT LIST takes at most"), "{reply}");
     });
 }

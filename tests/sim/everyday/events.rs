@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use dynamomini::cluster::NamespaceSettings;
-use dynamomini::resp::Settings;
-use dynamomini::storage::Durability;
 use dynamomini::types::Namespace;
+use dynamomini_resp::Settings;
+use dynamomini_storage::Durability;
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 

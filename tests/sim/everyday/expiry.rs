@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dynamomini::client::{GetOptions, PutOptions};
-use dynamomini::storage::{DiskFaults, Durability};
+use dynamomini_storage::{DiskFaults, Durability};
 use futures_util::future::join_all;
 use tokio::time::sleep;
 

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{Client, Found, PutOptions, ScanOptions};
-use dynamomini::common::coverage::{self, Branch};
-use dynamomini::resp::{Mode, Settings};
-use dynamomini::storage::{Durability, Mutation, StorageKey};
 use dynamomini::types::Namespace;
+use dynamomini_common::coverage;
+use dynamomini_common::coverage::Branch;
+use dynamomini_resp::{Mode, Settings};
+use dynamomini_storage::{Durability, Mutation, StorageKey};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup, address};

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use dynamomini::client::{Client, ErrorKind, PutOptions};
-use dynamomini::limits;
-use dynamomini::model::hash::ClusterHash;
-use dynamomini::model::record;
 use dynamomini::types::Bucket;
+use dynamomini_common::limits;
+use dynamomini_model::hash::ClusterHash;
+use dynamomini_model::record;
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, address};

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use dynamomini::limits;
-use dynamomini::resp::{Settings, Users};
 use dynamomini::types::Namespace;
+use dynamomini_commands::limits;
+use dynamomini_resp::{Settings, Users};
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 use tokio::time::{Instant, sleep};

@@ -5,8 +5,7 @@
 use std::time::Duration;
 
 use dynamomini::client::PutOptions;
-use dynamomini::limits;
-use dynamomini::resp::{Settings, TransactionMode};
+use dynamomini_resp::{Settings, TransactionMode, limits};
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Setup, second_namespace};

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use dynamomini::client::{
     CausalContext, Client, Found, GetOptions, LastWriteWins, PutOptions, ScanOptions, UnionOfSets,
 };
-use dynamomini::placement::catalog::NamespaceSettings;
+use dynamomini_placement::catalog::NamespaceSettings;
 use futures_util::StreamExt;
 
 use crate::cluster::{Setup, second_namespace};

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use dynamomini::membership::swim::{Event, Input, Liveness};
+use dynamomini_membership::swim::{Event, Input, Liveness};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

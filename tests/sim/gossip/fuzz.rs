@@ -8,10 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dynamomini::limits;
-use dynamomini::membership::seal::{Key, Keyring, Opener, ProcessId, Sealer};
-use dynamomini::membership::swim::{Input, Swim};
 use dynamomini::types::{ClusterName, NodeId};
+use dynamomini_membership::limits;
+use dynamomini_membership::seal::{Key, Keyring, Opener, ProcessId, Sealer};
+use dynamomini_membership::swim::{Input, Swim};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dynamomini::membership::swim::{Event, Liveness, StorageHealth};
+use dynamomini_membership::swim::{Event, Liveness, StorageHealth};
 
 use super::net::Net;
 use super::{checks, seeds};

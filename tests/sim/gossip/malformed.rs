@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dynamomini::membership::swim::{Input, Liveness, Swim};
+use dynamomini_membership::swim::{Input, Liveness, Swim};
 use proptest::prelude::*;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -14,7 +14,7 @@ use super::seeds;
 
 /// Returns the ID, process ID, incarnation and state of every member that `swim` knows.
 fn member_table(swim: &Swim) -> Vec<(u64, u64, u64, Liveness)> {
-    let entry = |member: dynamomini::membership::swim::MemberSnapshot| {
+    let entry = |member: dynamomini_membership::swim::MemberSnapshot| {
         (member.node.0, member.record.process_id, member.record.incarnation, member.liveness)
     };
     let mut table: Vec<_> = swim.members().map(entry).collect();

@@ -6,11 +6,11 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dynamomini::membership::swim::{
+use dynamomini::types::{NodeId, NodeName, Zone};
+use dynamomini_membership::swim::{
     Certificate, ClusterState, Config, Effect, Event, Input, Record, Restored, StorageHealth, Swim,
 };
-use dynamomini::net::datagram::PORT_PROBE;
-use dynamomini::types::{NodeId, NodeName, Zone};
+use dynamomini_transport::datagram::PORT_PROBE;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -162,8 +162,8 @@ impl Net {
         net
     }
 
-    fn signed(&self, record: &Record) -> dynamomini::membership::swim::Signed {
-        dynamomini::membership::swim::Signed::new(record.clone(), &SimSigner(record.name.clone())).unwrap()
+    fn signed(&self, record: &Record) -> dynamomini_membership::swim::Signed {
+        dynamomini_membership::swim::Signed::new(record.clone(), &SimSigner(record.name.clone())).unwrap()
     }
 
     /// Adds hosts without starting their processes.
@@ -177,7 +177,7 @@ impl Net {
     pub(crate) fn add(&mut self) -> usize {
         let index = self.hosts.len();
         let name = NodeName::new(format!("node-{index}")).unwrap();
-        let id = dynamomini::model::hash::ClusterHash::node_id(&name);
+        let id = dynamomini_model::hash::ClusterHash::node_id(&name);
         let address = Self::address(index, 7401);
         self.by_address.insert(address, index);
         self.by_id.insert(id, index);

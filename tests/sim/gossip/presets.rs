@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use dynamomini::membership::swim::{Config, Event, Liveness};
+use dynamomini_membership::swim::{Config, Event, Liveness};
 
 use super::net::Net;
 use super::{checks, seeds};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dynamomini::membership::swim::Liveness;
+use dynamomini_membership::swim::Liveness;
 
 use super::net::Net;
 use super::{checks, seeds};

@@ -2,8 +2,8 @@
 
 use std::hash::Hasher;
 
-use dynamomini::membership::swim::{Record, Signer};
 use dynamomini::types::NodeName;
+use dynamomini_membership::swim::{Record, Signer};
 
 /// Signs as one member, and verifies the signatures of all members.
 pub(crate) struct SimSigner(pub(crate) NodeName);

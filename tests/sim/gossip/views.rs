@@ -1,6 +1,6 @@
 //! Queries on the membership views of the simulated hosts.
 
-use dynamomini::membership::swim::Liveness;
+use dynamomini_membership::swim::Liveness;
 
 use super::net::Net;
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use dynamomini::client::{ClientError, GetOptions, PutOptions, ScanOptions};
-use dynamomini::limits;
 use dynamomini::types::Consistency;
+use dynamomini_client::limits;
 use futures_util::{StreamExt, stream};
 use tokio::time::timeout;
 

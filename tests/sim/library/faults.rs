@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dynamomini::client::{ClientError, GetOptions, MemberEvent, PutOptions, ScanOptions};
 use dynamomini::types::{Consistency, Copies};
-use dynamomini::wire::rpc::MemberInfo;
+use dynamomini_wire::rpc::MemberInfo;
 use futures_util::StreamExt;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -1,8 +1,8 @@
 //! Every limit has a specific error message.
 
 use dynamomini::client::{GetOptions, PutOptions, ScanOptions};
-use dynamomini::limits;
 use dynamomini::types::Consistency;
+use dynamomini_common::limits;
 
 use crate::fixtures::library::{eventually, namespace, three_nodes, with_cluster};
 

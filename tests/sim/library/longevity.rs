@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dynamomini::client::{Client, ClientBuilder};
-use dynamomini::net::{TlsFiles, TlsMaterial};
+use dynamomini_transport::{TlsFiles, TlsMaterial};
 use tempfile::TempDir;
 use tokio::time::sleep;
 

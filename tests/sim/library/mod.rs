@@ -17,8 +17,8 @@ mod window;
 
 use bytes::Bytes;
 use dynamomini::client::{BatchPut, CausalContext};
-use dynamomini::common::env::Env;
-use dynamomini::net::{BindConfig, Endpoint, EndpointKeys, Socket, TlsMaterial, TransportSettings};
+use dynamomini_common::env::Env;
+use dynamomini_transport::{BindConfig, Endpoint, EndpointKeys, Socket, TlsMaterial, TransportSettings};
 
 use crate::cluster::{Cluster, NODES_MAX, address};
 use crate::provider::provider;

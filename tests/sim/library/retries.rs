@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use dynamomini::client::PutOptions;
-use dynamomini::model::version::RequestId;
-use dynamomini::net::{Expect, Link, LinkSettings};
 use dynamomini::types::Condition;
-use dynamomini::wire::blob::Blob;
-use dynamomini::wire::error::ServeError;
-use dynamomini::wire::fields;
-use dynamomini::wire::rpc::{GetRequest, KeyContext, KeyRead, PutAck, PutItem, PutRequest, Reply, Request, Traced};
+use dynamomini_model::version::RequestId;
+use dynamomini_transport::{Expect, Link, LinkSettings};
+use dynamomini_wire::blob::Blob;
+use dynamomini_wire::error::ServeError;
+use dynamomini_wire::fields;
+use dynamomini_wire::rpc::{GetRequest, KeyContext, KeyRead, PutAck, PutItem, PutRequest, Reply, Request, Traced};
 use futures_util::{StreamExt, stream};
 use tokio::time::sleep;
 

@@ -1,7 +1,7 @@
 //! Session tokens.
 
 use dynamomini::client::{ClientError, PutOptions, SessionToken};
-use dynamomini::limits;
+use dynamomini_client::limits;
 
 use crate::cluster::Setup;
 use crate::fixtures::library::{bytes, eventually, namespace, three_nodes, with_cluster};

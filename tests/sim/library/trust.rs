@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{Client, ClientBuilder, ClientError, GetOptions, PutOptions, ScanOptions, SetOptions};
-use dynamomini::limits;
-use dynamomini::net::{PemFile, TlsMaterial};
 use dynamomini::types::{ClusterName, NodeName};
-use dynamomini::wire::examine::ExamineRequest;
+use dynamomini_common::limits;
+use dynamomini_transport::{PemFile, TlsMaterial};
+use dynamomini_wire::examine::ExamineRequest;
 use tokio::time::Instant;
 
 use crate::certs::{Authority, IssuedCert};

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dynamomini::client::{Client, GetOptions, Json, OrMap, SetOptions, Typed, TypedError};
-use dynamomini::limits;
 use dynamomini::types::{Consistency, Namespace};
+use dynamomini_client::limits;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dynamomini::client::{Client, ClientError, ScanOptions, SetOptions, Written};
-use dynamomini::node::AdmissionLimits;
+use dynamomini_node::AdmissionLimits;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 

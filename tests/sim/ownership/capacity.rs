@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use dynamomini::client::Client;
-use dynamomini::placement::catalog::NamespaceSettings;
-use dynamomini::placement::layout::Change;
-use dynamomini::storage::Durability;
 use dynamomini::types::{Namespace, NodeName};
-use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
+use dynamomini_placement::catalog::NamespaceSettings;
+use dynamomini_placement::layout::Change;
+use dynamomini_storage::Durability;
+use dynamomini_wire::examine::{ExamineReply, ExamineRequest};
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Setup, node, second_namespace};

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use dynamomini::client::{Client, ClientError, PutOptions, ScanOptions};
 use dynamomini::cluster::{NamespaceSettings, TaskKind, TaskOrder};
-use dynamomini::model::record;
-use dynamomini::placement::layout::Change;
-use dynamomini::storage::{Durability, Mutation, StorageKey};
 use dynamomini::types::{Bucket, Consistency, Namespace};
-use dynamomini::wire::backup::{BackupReply, BackupRequest, MergeRequest, ReadRequest};
-use dynamomini::wire::blob::Blob;
-use dynamomini::wire::rpc::{Fetched, GetRequest, Reply, Request};
+use dynamomini_model::record;
+use dynamomini_placement::layout::Change;
+use dynamomini_storage::{Durability, Mutation, StorageKey};
+use dynamomini_wire::backup::{BackupReply, BackupRequest, MergeRequest, ReadRequest};
+use dynamomini_wire::blob::Blob;
+use dynamomini_wire::rpc::{Fetched, GetRequest, Reply, Request};
 use rand::RngExt;
 use tokio::time::{Instant, sleep, timeout};
 

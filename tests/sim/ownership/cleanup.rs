@@ -4,14 +4,14 @@
 use std::time::Duration;
 
 use dynamomini::client::{GetOptions, PutOptions};
-use dynamomini::model::hash::ClusterHash;
-use dynamomini::placement::layout::Change;
-use dynamomini::storage::{Durability, StorageKey};
 use dynamomini::types::{Bucket, Consistency, Namespace};
-use dynamomini::wire::blob::Blob;
-use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
-use dynamomini::wire::rpc::{ReplicaWrite, Reply, Request, StorageKeyRef};
-use dynamomini::wire::tasks::TaskKind;
+use dynamomini_model::hash::ClusterHash;
+use dynamomini_placement::layout::Change;
+use dynamomini_storage::{Durability, StorageKey};
+use dynamomini_wire::blob::Blob;
+use dynamomini_wire::examine::{ExamineReply, ExamineRequest};
+use dynamomini_wire::rpc::{ReplicaWrite, Reply, Request, StorageKeyRef};
+use dynamomini_wire::tasks::TaskKind;
 use tokio::time::sleep;
 
 use crate::anti_entropy::corrupt;

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use dynamomini::client::Client;
-use dynamomini::model::version::RequestId;
-use dynamomini::placement::layout::Change;
 use dynamomini::types::Namespace;
-use dynamomini::wire::blob::Blob;
-use dynamomini::wire::error::ServeError;
-use dynamomini::wire::rpc::{KeyContext, PutItem, PutRequest, Reply, Request};
+use dynamomini_model::version::RequestId;
+use dynamomini_placement::layout::Change;
+use dynamomini_wire::blob::Blob;
+use dynamomini_wire::error::ServeError;
+use dynamomini_wire::rpc::{KeyContext, PutItem, PutRequest, Reply, Request};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup, second_namespace};

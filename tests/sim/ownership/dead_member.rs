@@ -4,15 +4,17 @@ use std::time::Duration;
 
 use dynamomini::client::{Client, GetOptions, PutOptions};
 use dynamomini::cluster::NamespaceSettings;
-use dynamomini::common::coverage::{self, Branch};
-use dynamomini::doctor::{self, Kind, ProcessState, QueryResult};
-use dynamomini::model::hash::ClusterHash;
-use dynamomini::net::TransportSettings;
-use dynamomini::placement::layout::{Change, Obstacle, Stage};
-use dynamomini::placement::view::ClusterView;
-use dynamomini::storage::Durability;
 use dynamomini::types::{Consistency, Copies, Namespace, Partitions};
-use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
+use dynamomini_common::coverage;
+use dynamomini_common::coverage::Branch;
+use dynamomini_doctor as doctor;
+use dynamomini_doctor::{Kind, ProcessState, QueryResult};
+use dynamomini_model::hash::ClusterHash;
+use dynamomini_placement::layout::{Change, Obstacle, Stage};
+use dynamomini_placement::view::ClusterView;
+use dynamomini_storage::Durability;
+use dynamomini_transport::TransportSettings;
+use dynamomini_wire::examine::{ExamineReply, ExamineRequest};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup, node};

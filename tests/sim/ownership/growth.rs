@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use dynamomini::client::Client;
 use dynamomini::cluster::NamespaceSettings;
-use dynamomini::doctor::{self, Kind, QueryResult};
 use dynamomini::types::Namespace;
-use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
+use dynamomini_doctor as doctor;
+use dynamomini_doctor::{Kind, QueryResult};
+use dynamomini_wire::examine::{ExamineReply, ExamineRequest};
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Setup, node, second_namespace};

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use dynamomini::client::Client;
-use dynamomini::placement::layout::{Change, Stage};
+use dynamomini_placement::layout::{Change, Stage};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup, address, node};

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use dynamomini::placement::layout::{Change, Layout, Stage};
+use dynamomini_placement::layout::{Change, Layout, Stage};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup, node};

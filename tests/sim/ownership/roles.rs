@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use dynamomini::model::hash::ClusterHash;
-use dynamomini::placement::layout::Change;
-use dynamomini::placement::view::ClusterView;
 use dynamomini::types::{Copies, PartitionId};
+use dynamomini_model::hash::ClusterHash;
+use dynamomini_placement::layout::Change;
+use dynamomini_placement::view::ClusterView;
 
 use crate::cluster::{Cluster, node};
 use crate::layouts::{converged, wait_until_stable};

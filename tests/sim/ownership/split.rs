@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use dynamomini::client::ScanOptions;
-use dynamomini::placement::layout::{Change, Stage};
 use dynamomini::types::Partitions;
+use dynamomini_placement::layout::{Change, Stage};
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, node};

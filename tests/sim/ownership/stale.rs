@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::PutOptions;
-use dynamomini::limits;
-use dynamomini::model::hash::ClusterHash;
-use dynamomini::model::record;
-use dynamomini::model::version::{Actor, Context, Dot, Siblings, Version};
-use dynamomini::placement::layout::{Change, Stage};
-use dynamomini::placement::view::ClusterView;
-use dynamomini::storage::{Engine, Mutation, StorageKey};
 use dynamomini::types::{Bucket, Copies, Epoch, Namespace};
-use dynamomini::wire::blob::Blob;
-use dynamomini::wire::rpc::{ReplicaWrite, Reply, Request, StorageKeyRef};
+use dynamomini_common::limits;
+use dynamomini_model::hash::ClusterHash;
+use dynamomini_model::record;
+use dynamomini_model::version::{Actor, Context, Dot, Siblings, Version};
+use dynamomini_placement::layout::{Change, Stage};
+use dynamomini_placement::view::ClusterView;
+use dynamomini_storage::{Engine, Mutation, StorageKey};
+use dynamomini_wire::blob::Blob;
+use dynamomini_wire::rpc::{ReplicaWrite, Reply, Request, StorageKeyRef};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Cluster, node};

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use dynamomini::client::GetOptions;
-use dynamomini::placement::layout::{Layout, Next, Placement, Role, Stage};
-use dynamomini::placement::view::ClusterView;
 use dynamomini::types::{Consistency, Namespace, Partitions};
-use dynamomini::wire::layout::LayoutRequest;
-use dynamomini::wire::rpc::Request;
+use dynamomini_placement::layout::{Layout, Next, Placement, Role, Stage};
+use dynamomini_placement::view::ClusterView;
+use dynamomini_wire::layout::LayoutRequest;
+use dynamomini_wire::rpc::Request;
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Setup, address, node};

@@ -3,9 +3,10 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use dynamomini::common::coverage::{self, Branch};
-use dynamomini::storage::Durability;
 use dynamomini::types::{Namespace, NamespacePolicy};
+use dynamomini_common::coverage;
+use dynamomini_common::coverage::Branch;
+use dynamomini_storage::Durability;
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Setup};

@@ -1,7 +1,7 @@
 //! The ownership change of a run.
 
-use dynamomini::placement::layout::{Change, Layout};
 use dynamomini::types::{Namespace, Partitions};
+use dynamomini_placement::layout::{Change, Layout};
 use rand::seq::IndexedRandom;
 
 use crate::cluster::{Cluster, address, node};

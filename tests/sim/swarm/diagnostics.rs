@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dynamomini::client::Client;
-use dynamomini::doctor::{self, Diagnosis, Finding, Kind, QueryResult};
-use dynamomini::model::record;
-use dynamomini::replication::limits::STORE_SIZE_CACHE_TTL;
-use dynamomini::storage::Health;
-use dynamomini::storage::limits::{STORE_ERRORS_MIN, STORE_ERRORS_WINDOW};
 use dynamomini::types::{Bucket, Consistency, Namespace};
-use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
+use dynamomini_doctor as doctor;
+use dynamomini_doctor::{Diagnosis, Finding, Kind, QueryResult};
+use dynamomini_model::record;
+use dynamomini_replica::limits::STORE_SIZE_CACHE_TTL;
+use dynamomini_storage::Health;
+use dynamomini_storage::limits::{STORE_ERRORS_MIN, STORE_ERRORS_WINDOW};
+use dynamomini_wire::examine::{ExamineReply, ExamineRequest};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 

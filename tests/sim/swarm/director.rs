@@ -6,12 +6,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dynamomini::client::{Client, GetOptions};
-use dynamomini::limits;
-use dynamomini::model::record;
-use dynamomini::placement::view::ClusterView;
 use dynamomini::types::Consistency;
-use dynamomini::wire::blob::Blob;
-use dynamomini::wire::examine::ExamineRequest;
+use dynamomini_common::limits;
+use dynamomini_model::record;
+use dynamomini_placement::view::ClusterView;
+use dynamomini_wire::blob::Blob;
+use dynamomini_wire::examine::ExamineRequest;
 use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 use tokio::time::{Instant, sleep};

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use dynamomini::common::env::World;
-use dynamomini::limits;
-use dynamomini::storage::{Corruption, DiskFaults, DiskSnapshot};
+use dynamomini_common::env::World;
+use dynamomini_common::limits;
+use dynamomini_storage::{Corruption, DiskFaults, DiskSnapshot};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{Client, ClientError, Found};
-use dynamomini::common::coverage::{self, Branch};
-use dynamomini::limits;
-use dynamomini::node::Exclusion;
-use dynamomini::placement::layout::Change;
-use dynamomini::storage::Durability;
 use dynamomini::types::{Namespace, Partitions};
+use dynamomini_common::coverage::Branch;
+use dynamomini_common::{coverage, limits};
+use dynamomini_node::Exclusion;
+use dynamomini_placement::layout::Change;
+use dynamomini_storage::Durability;
 use futures_util::future::join_all;
 use rand::RngExt;
 use rand::rngs::StdRng;

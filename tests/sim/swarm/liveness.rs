@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dynamomini::placement::view::ClusterView;
 use dynamomini::types::{Consistency, Namespace};
+use dynamomini_placement::view::ClusterView;
 
 use crate::cluster;
 use crate::linearizability::checker::{Operation, Outcome};

@@ -32,7 +32,7 @@ use std::panic::catch_unwind;
 use std::sync::Mutex;
 use std::thread;
 
-use dynamomini::common::coverage::Branch;
+use dynamomini_common::coverage::Branch;
 
 use self::faults::Fault;
 use self::plan::{Feature, Plan};

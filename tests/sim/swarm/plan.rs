@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use dynamomini::common::knobs::Knob;
-use dynamomini::limits;
-use dynamomini::node::RedisMapping;
-use dynamomini::storage::Durability;
 use dynamomini::types::{ConflictPolicy, Consistency, Namespace, NamespacePolicy};
+use dynamomini_common::knobs::Knob;
+use dynamomini_common::limits;
+use dynamomini_node::RedisMapping;
+use dynamomini_storage::Durability;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use dynamomini::placement::layout::Change;
-use dynamomini::storage::Durability;
-use dynamomini::wire::tasks::TaskOrder;
+use dynamomini_placement::layout::Change;
+use dynamomini_storage::Durability;
+use dynamomini_wire::tasks::TaskOrder;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use dynamomini::common::limits;
-use dynamomini::common::meter::{Family, Value};
+use dynamomini_common::limits;
+use dynamomini_common::meter::{Family, Value};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, SHARDS_MAX, address};

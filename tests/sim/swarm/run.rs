@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dynamomini::client::Client;
-use dynamomini::common::coverage::{self, Branch};
-use dynamomini::limits;
-use dynamomini::node::RedisMapping;
-use dynamomini::placement::layout::Change;
-use dynamomini::wire::layout::SafetyOverride;
+use dynamomini_common::coverage::Branch;
+use dynamomini_common::{coverage, limits};
+use dynamomini_node::RedisMapping;
+use dynamomini_placement::layout::Change;
+use dynamomini_wire::layout::SafetyOverride;
 use futures_util::future::join_all;
 use rand::RngExt;
 

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use dynamomini::common::coverage::Branch;
+use dynamomini_common::coverage::Branch;
 
 use crate::linearizability::history::Tally;
 use crate::swarm::faults::Fault;

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use dynamomini::placement::view::ClusterView;
 use dynamomini::types::{Consistency, NodeId, NodeName};
+use dynamomini_placement::view::ClusterView;
 
 use crate::swarm::faults::Fault;
 use crate::swarm::plan::Plan;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{CausalContext, Client, ClientError, ErrorKind, Found, GetOptions, PutOptions, SetOptions};
-use dynamomini::model::collection;
+use dynamomini_collections as collections;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -848,16 +848,16 @@ fn snapshot(found: &Found) -> Reply {
 #[expect(clippy::cast_possible_truncation, reason = "the workload only uses integer scores")]
 fn decode(stored: &Bytes) -> Value {
     let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
-    match collection::Value::decode(stored).unwrap() {
-        collection::Value::String(bytes) => Value::String(bytes.to_vec()),
-        collection::Value::Hash(fields) => {
+    match collections::Value::decode(stored).unwrap() {
+        collections::Value::String(bytes) => Value::String(bytes.to_vec()),
+        collections::Value::Hash(fields) => {
             Value::Hash(fields.iter().map(|(field, value)| (text(field), text(value))).collect())
         }
-        collection::Value::Set(members) => Value::Set(members.iter().map(text).collect()),
-        collection::Value::List(elements) => Value::List(elements.iter().map(text).collect()),
-        collection::Value::SortedSet(members) => {
+        collections::Value::Set(members) => Value::Set(members.iter().map(text).collect()),
+        collections::Value::List(elements) => Value::List(elements.iter().map(text).collect()),
+        collections::Value::SortedSet(members) => {
             Value::SortedSet(members.iter().map(|(score, member)| (text(member), *score as i64)).collect())
         }
-        collection::Value::Stream(_) => panic!("the workload creates no streams"),
+        collections::Value::Stream(_) => panic!("the workload creates no streams"),
     }
 }

@@ -1,7 +1,7 @@
 //! `XCLAIM` and `XAUTOCLAIM`, which move pending entries to another consumer.
 
 use bytes::Bytes;
-use dynamomini_model::collection::stream::{ConsumerState, GroupState, PendingScan, StoredStream, StreamId};
+use dynamomini_collections::stream::{ConsumerState, GroupState, PendingScan, StoredStream, StreamId};
 
 use crate::args::{is, parse_integer};
 use crate::reply::{CommandError, CommandResult, Reply};

@@ -1,7 +1,7 @@
 //! The commands that add, list and remove the entries of a stream.
 
 use bytes::Bytes;
-use dynamomini_model::collection::stream::{StoredEntry, StoredStream, StreamId};
+use dynamomini_collections::stream::{StoredEntry, StoredStream, StreamId};
 
 use crate::args::{integer, is};
 use crate::reply::{CommandError, CommandResult, Reply};

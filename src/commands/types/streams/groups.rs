@@ -1,7 +1,7 @@
 //! `XGROUP`, `XACK` and `XPENDING`.
 
 use bytes::Bytes;
-use dynamomini_model::collection::stream::{GroupState, PendingScan, StoredStream, StreamId};
+use dynamomini_collections::stream::{GroupState, PendingScan, StoredStream, StreamId};
 
 use crate::args::{integer, is};
 use crate::reply::{CommandError, CommandResult, Reply};

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use dynamomini_model::collection::stream::{ConsumerState, GroupState, PendingScan, StoredStream, StreamId};
+use dynamomini_collections::stream::{ConsumerState, GroupState, PendingScan, StoredStream, StreamId};
 
 use crate::args::{integer, is};
 use crate::reply::{CommandError, CommandResult, Reply};

@@ -9,10 +9,8 @@ pub(crate) mod read;
 use std::ops::Range;
 
 use bytes::Bytes;
-use dynamomini_model::collection::stream::{
-    COUNTER_MAX, GroupState, InvalidStream, StoredEntry, StoredStream, StreamId,
-};
-use dynamomini_model::collection::{EncodedValue, MissedLeaf, ValueKind};
+use dynamomini_collections::stream::{COUNTER_MAX, GroupState, InvalidStream, StoredEntry, StoredStream, StreamId};
+use dynamomini_collections::{EncodedValue, MissedLeaf, ValueKind};
 use dynamomini_model::event_flags::EventFlag;
 
 use crate::limits;

@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use dynamomini_model::collection::ValueKind;
-use dynamomini_model::collection::stream::{GroupState, PendingScan, StoredStream, StreamId};
+use dynamomini_collections::ValueKind;
+use dynamomini_collections::stream::{GroupState, PendingScan, StoredStream, StreamId};
 use dynamomini_wire::blob;
 use dynamomini_wire::blob::Blob;
 

@@ -7,7 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dynamomini::node::RedisMeters;
+use dynamomini_node::RedisMeters;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 

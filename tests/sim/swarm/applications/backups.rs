@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use dynamomini::client::{Client, ClientError, GetOptions, PutOptions};
-use dynamomini::model::record;
-use dynamomini::wire::backup::{BackupReply, BackupRequest, MergeRequest, RecordsPageRequest};
-use dynamomini::wire::blob::Blob;
-use dynamomini::wire::rpc::Fetched;
+use dynamomini_model::record;
+use dynamomini_wire::backup::{BackupReply, BackupRequest, MergeRequest, RecordsPageRequest};
+use dynamomini_wire::blob::Blob;
+use dynamomini_wire::rpc::Fetched;
 use rand::RngExt;
 
 use crate::swarm::applications::{Application, Round, RoundResult, Verdict, ensure};

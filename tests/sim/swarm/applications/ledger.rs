@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{Client, GetOptions};
-use dynamomini::model::collection::{EncodedValue, Header};
-use dynamomini::model::internal_key::PageSource;
-use dynamomini::model::record;
-use dynamomini::wire::backup::{BackupReply, BackupRequest, RecordsPageRequest};
-use dynamomini::wire::rpc::Fetched;
+use dynamomini_collections::{EncodedValue, Header};
+use dynamomini_model::internal_key::PageSource;
+use dynamomini_model::record;
+use dynamomini_wire::backup::{BackupReply, BackupRequest, RecordsPageRequest};
+use dynamomini_wire::rpc::Fetched;
 use futures_util::future::join_all;
 use rand::RngExt;
 use rand::rngs::StdRng;

@@ -5,10 +5,10 @@
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
-use dynamomini::backup::load::Loader;
 use dynamomini::client::{Client, ClientError};
-use dynamomini::model::collection::Audit;
-use dynamomini::wire::backup::BackupRequest;
+use dynamomini_backup::load::Loader;
+use dynamomini_collections::Audit;
+use dynamomini_wire::backup::BackupRequest;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep, timeout};

@@ -6,9 +6,9 @@
 
 use std::cell::RefCell;
 
-use dynamomini::backup::load::Loader;
 use dynamomini::client::Client;
-use dynamomini::wire::load::LoadRecord;
+use dynamomini_backup::load::Loader;
+use dynamomini_wire::load::LoadRecord;
 use futures_util::future::join_all;
 use rand::RngExt;
 use rand::rngs::StdRng;

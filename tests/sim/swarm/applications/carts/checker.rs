@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dynamomini::client::CausalContext;
-use dynamomini::model::version::Dot;
+use dynamomini_model::version::Dot;
 
 use crate::swarm::applications::carts::history::{FinalState, History, Outcome, Write};
 
@@ -123,9 +123,9 @@ mod tests {
     use base64::Engine;
     use base64::engine::general_purpose::URL_SAFE_NO_PAD;
     use dynamomini::client::CausalContext;
-    use dynamomini::model::version::{Actor, Context, Dot};
     use dynamomini::types::{Epoch, NodeId};
-    use dynamomini::wire::rpc::KeyContext;
+    use dynamomini_model::version::{Actor, Context, Dot};
+    use dynamomini_wire::rpc::KeyContext;
 
     use super::find_violations;
     use crate::swarm::applications::carts::history::{FinalState, History, Outcome, Read, Write};

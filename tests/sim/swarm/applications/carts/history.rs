@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use dynamomini::client::{CausalContext, Client, ClientError, Found, PutOptions, Session};
-use dynamomini::model::version::Dot;
+use dynamomini_model::version::Dot;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::Instant;

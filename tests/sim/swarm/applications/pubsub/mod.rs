@@ -8,7 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dynamomini::node::RedisMeters;
+use dynamomini_node::RedisMeters;
 use futures_util::future::join_all;
 use rand::RngExt;
 use rand::rngs::StdRng;

@@ -1,14 +1,14 @@
 //! Tests that dumps round-trip, that compact encodings decode as Redis documents them, and that no input panics.
 
 use bytes::Bytes;
+use dynamomini_model::limits;
 use proptest::prelude::*;
 
 use super::packed::{decompress_lzf, intset, listpack, ziplist, zipmap};
 use super::testing::{AOF_BASE, OLD_STREAM, REDIS_8, VALKEY_9, payload, read, read_chunks};
 use super::*;
-use crate::collection::stream::{Consumer, Group, PendingEntry, Stream, StreamEntry, StreamId};
-use crate::collection::{Value, by_score};
-use crate::limits;
+use crate::stream::{Consumer, Group, PendingEntry, Stream, StreamEntry, StreamId};
+use crate::{Value, by_score};
 
 /// The checksum field of a dump whose server did not compute a checksum.
 const NO_CHECKSUM: &[u8] = &[0; 8];

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use crate::collection::Value;
+use crate::Value;
 use crate::rdb::input::Input;
 use crate::rdb::read::{DumpValue, DumpVersion, check_type, read_value};
 use crate::rdb::{Crc, RdbError, value_type};

@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use dynamomini_model::hash::ClusterHash;
+use dynamomini_model::internal_key;
+use dynamomini_model::internal_key::InternalKey;
 
-use crate::collection::tree::{Link, Tree};
-use crate::collection::{Header, Reader, Root, ValueKind, tree};
-use crate::hash::ClusterHash;
-use crate::internal_key;
-use crate::internal_key::InternalKey;
+use crate::tree::{Link, Tree};
+use crate::{Header, Reader, Root, ValueKind, tree};
 
 const KINDS: [ValueKind; 5] =
     [ValueKind::Hash, ValueKind::Set, ValueKind::List, ValueKind::SortedSet, ValueKind::Stream];

@@ -5,9 +5,9 @@ use std::ops::Range;
 
 use bytes::{BufMut, Bytes};
 
-use crate::collection::paged::Method;
-use crate::collection::tree::Changes;
-use crate::collection::{EncodedValue, Member, Members, Reader, ValueKind, start_encoding};
+use crate::paged::Method;
+use crate::tree::Changes;
+use crate::{EncodedValue, Member, Members, Reader, ValueKind, start_encoding};
 
 /// When it is given at most this many names, [`EncodedValue::find_all`] scans the collection once per name. With more
 /// names, it looks for all of them in a single scan.
@@ -250,11 +250,11 @@ impl<'a> Edit<'a> {
 
 #[cfg(test)]
 mod tests {
+    use dynamomini_model::limits;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::collection::{Value, by_score};
-    use crate::limits;
+    use crate::{Value, by_score};
 
     fn encoded(value: &Value) -> EncodedValue {
         EncodedValue::new(&value.encode().unwrap()).unwrap()

@@ -2,10 +2,10 @@
 
 use bytes::BufMut;
 
-use crate::collection::Value;
-use crate::collection::stream::{InvalidStream, Stream};
+use crate::Value;
 use crate::rdb::output::{put_length, put_string};
 use crate::rdb::{Crc, MAGIC, opcode, stream, value_type};
+use crate::stream::{InvalidStream, Stream};
 
 /// The RDB version that is written, introduced by Redis 5. It is written before the first stream is known, and Redis
 /// loads every type that it knows whatever the version is.

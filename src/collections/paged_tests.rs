@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use dynamomini_model::hash::ClusterHash;
+use dynamomini_model::internal_key::InternalKey;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::hash::ClusterHash;
-use crate::internal_key::InternalKey;
 
 const KEY: Bytes = Bytes::from_static(b"key");
 

@@ -16,15 +16,15 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use dynamomini_common::knobs::Knob;
+use dynamomini_model::hash::ClusterHash;
+use dynamomini_model::internal_key::{InternalKey, PageSource};
+use dynamomini_model::limits;
 use serde::{Deserialize, Serialize};
 
-use crate::collection::cursor::Cursor;
-use crate::collection::range_tombstones::RangeTombstones;
-use crate::collection::tree::{Boundary, Changes, HashedName, MissedLeaf, PageWrites, Shape, Sort, Subtree, Tree};
-use crate::collection::{MAGIC, Member, Members, ValueKind, tree};
-use crate::hash::ClusterHash;
-use crate::internal_key::{InternalKey, PageSource};
-use crate::limits;
+use crate::cursor::Cursor;
+use crate::range_tombstones::RangeTombstones;
+use crate::tree::{Boundary, Changes, HashedName, MissedLeaf, PageWrites, Shape, Sort, Subtree, Tree};
+use crate::{MAGIC, Member, Members, ValueKind, tree};
 
 /// The collection format of a header.
 const VERSION: u8 = 2;

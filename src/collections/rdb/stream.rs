@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 
 use bytes::{BufMut, Bytes};
 
-use crate::collection::stream::{Consumer, Group, InvalidStream, PendingEntry, Stream, StreamEntry, StreamId};
 use crate::rdb::input::Input;
 use crate::rdb::output::{Listpack, put_length, put_string};
 use crate::rdb::packed::listpack;
 use crate::rdb::{RdbError, value_type};
+use crate::stream::{Consumer, Group, InvalidStream, PendingEntry, Stream, StreamEntry, StreamId};
 
 /// The flag of an entry that has been deleted.
 const DELETED: i64 = 1;

@@ -15,12 +15,12 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::{Bytes, BytesMut};
 use dynamomini_common::knobs::Knob;
+use dynamomini_model::hash::ClusterHash;
+use dynamomini_model::internal_key::{InternalKey, PageSource};
 use serde::{Deserialize, Serialize};
 
-use crate::collection::range_tombstones::RangeTombstones;
-use crate::collection::{Member, Members, Reader, ValueKind};
-use crate::hash::ClusterHash;
-use crate::internal_key::{InternalKey, PageSource};
+use crate::range_tombstones::RangeTombstones;
+use crate::{Member, Members, Reader, ValueKind};
 
 /// The size above which a leaf is split.
 const LEAF_BYTES: usize = 2048;

@@ -15,10 +15,10 @@
 //! length. The newest entries are next to the metadata and the groups, so most commands change a single leaf.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use dynamomini_model::limits;
 
-use crate::collection::stream::{InvalidStream, PendingEntry, StreamId};
-use crate::collection::{Reader, ValueKind, put_bytes};
-use crate::limits;
+use crate::stream::{InvalidStream, PendingEntry, StreamId};
+use crate::{Reader, ValueKind, put_bytes};
 
 const ENTRY: u8 = 0;
 pub(super) const METADATA: &[u8] = &[1];

@@ -14,7 +14,7 @@ use bytes::Bytes;
 pub use layout::{ConsumerState, GroupState, Metadata, StoredEntry};
 pub use stored::{PendingScan, StoredStream};
 
-use crate::collection::Value;
+use crate::Value;
 
 /// The highest value of a counter, because Redis reports counters as signed integers.
 pub const COUNTER_MAX: u64 = u64::MAX / 2;
@@ -239,7 +239,7 @@ impl fmt::Display for Stream {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::collection::CollectionError;
+    use crate::CollectionError;
 
     fn id(ms: u64) -> StreamId {
         StreamId { ms, seq: 0 }

@@ -1,8 +1,8 @@
 //! Decodes the primitives of a dump (numbers, lengths and strings) from a sequence of chunks, in bounded memory.
 
 use bytes::{Buf, Bytes};
+use dynamomini_model::limits;
 
-use crate::limits;
 use crate::rdb::packed::{Decoder, decompress_lzf};
 use crate::rdb::{Crc, MEMBER_COST, RdbError};
 

@@ -3,10 +3,12 @@
 //! A string is stored verbatim, so that every client reads the same bytes. A collection starts with [`MAGIC`], the
 //! format version and its kind, followed by the member count and the length-prefixed members. If a string's own bytes
 //! look like an encoded collection, the string is stored in the collection format too, with the kind `String`. This
-//! module knows nothing about expiry or commands.
+//! crate knows nothing about expiry or commands.
 //!
 //! In an atomic namespace, a large collection is stored in pages instead (see `paged`). [`EncodedValue`] gives commands
 //! the same interface to both forms.
+//!
+//! [`rdb`] reads and writes the same values in Redis's dump format.
 
 mod cursor;
 mod edit;
@@ -15,6 +17,7 @@ mod paged;
 #[cfg(test)]
 mod paged_tests;
 mod range_tombstones;
+pub mod rdb;
 pub mod stream;
 mod tree;
 
@@ -26,16 +29,16 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use dynamomini_common::knobs::Knob;
+use dynamomini_model::internal_key::PageSource;
+use dynamomini_model::limits;
 pub use edit::{Edit, Entry, Position};
 pub use inventory::{Audit, Inventory};
 pub use paged::{Cleanup, Header, Pages, Root};
 pub use tree::MissedLeaf;
 
-use crate::collection::paged::Paged;
-use crate::collection::stream::Stream;
-use crate::collection::tree::Changes;
-use crate::internal_key::PageSource;
-use crate::limits;
+use crate::paged::Paged;
+use crate::stream::Stream;
+use crate::tree::Changes;
 
 /// The size at which [`Value::encode_parts`] starts the next part.
 const PART_BYTES: usize = 1024 * 1024;
@@ -46,6 +49,8 @@ const SMALL_PART_BYTES: usize = 64;
 
 /// The prefix of every stored collection. Its first byte cannot start a UTF-8 character, so no text begins with it.
 pub const MAGIC: [u8; 4] = [0x89, b'D', b'M', b'c'];
+// A read of a record's header must be able to tell a string from a collection.
+const _: () = assert!(MAGIC.len() <= dynamomini_model::record::VALUE_PREFIX_LEN);
 /// The format version that this release writes.
 const VERSION: u8 = 1;
 /// The format version of a stream. Older releases ask for an upgrade when they meet it, whereas they would take an unknown

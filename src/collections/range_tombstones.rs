@@ -12,7 +12,7 @@ use bytes::Bytes;
 use dynamomini_common::knobs::Knob;
 use serde::{Deserialize, Serialize};
 
-use crate::collection::Member;
+use crate::Member;
 
 /// The number of tombstones from which a small removal must rewrite the tree by name itself.
 const TOMBSTONES_MAX: usize = 256;

@@ -4,11 +4,11 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use crate::collection::stream::InvalidStream;
-use crate::collection::{Value, by_score};
 use crate::rdb::input::{Chunks, Input};
 use crate::rdb::packed::{intset, listpack, ziplist, zipmap};
 use crate::rdb::{HEADER_LEN, MAGIC, RdbError, VALKEY_MAGIC, opcode, skip, stream, value_type};
+use crate::stream::InvalidStream;
+use crate::{Value, by_score};
 
 /// The first format version that ends with a checksum.
 const CHECKSUM_VERSION: u32 = 5;

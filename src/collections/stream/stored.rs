@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use bytes::Bytes;
+use dynamomini_model::limits;
 
-use crate::collection::stream::layout::{
+use crate::stream::layout::{
     ConsumerState, GROUPS, GroupState, MALFORMED, METADATA, Metadata, PendingName, PendingValue, StoredEntry,
 };
-use crate::collection::stream::{InvalidStream, PendingEntry, StreamId, layout};
-use crate::collection::tree::{Boundary, MissedLeaf};
-use crate::collection::{EncodedValue, Member, Value, ValueKind};
-use crate::limits;
+use crate::stream::{InvalidStream, PendingEntry, StreamId, layout};
+use crate::tree::{Boundary, MissedLeaf};
+use crate::{EncodedValue, Member, Value, ValueKind};
 
 /// The number of pending entries that a [`PendingScan`] holds at most.
 const SCAN_BUFFER_MAX: usize = 16 * 1024;

@@ -1,6 +1,6 @@
 //! The cursor of `HSCAN`, `SSCAN` and `ZSCAN` in a paged collection.
 //!
-//! A cursor is a [hash](crate::hash::ClusterHash::member_order) below which all members have been returned. That
+//! A cursor is a [hash](dynamomini_model::hash::ClusterHash::member_order) below which all members have been returned. That
 //! hash depends on the collection's ID, and commands such as `RENAME` and `ZUNIONSTORE` give a key a collection with
 //! another ID. The low bits of a cursor therefore repeat a part of the ID, and the scan restarts if they do not match.
 //! Each restart doubles the size of the scan's steps, so that it ends even if the collection is replaced again and again.
@@ -13,7 +13,7 @@
 //!
 //! Release 0.3.0 takes the whole number for a hash. That is correct too, because a step ends exactly at its cursor.
 
-use crate::limits;
+use dynamomini_model::limits;
 
 const ID_BITS: u32 = 24;
 const ID_MASK: u64 = (1 << ID_BITS) - 1;
