@@ -101,8 +101,8 @@ struct Baseline {
 impl Baseline {
     fn of(draft: &DraftState) -> Self {
         Self {
-            savepoint: draft.savepoint(),
-            misses: draft.misses(),
+            savepoint: draft.batch.undo.savepoint(),
+            misses: draft.batch.needs.count(),
             header: draft.batch.header.clone(),
             batch_bytes: draft.batch.bytes(),
         }
@@ -110,7 +110,7 @@ impl Baseline {
 
     /// Checks whether a key or the header has been written since.
     fn differs_from(&self, draft: &DraftState) -> bool {
-        draft.savepoint() > self.savepoint || draft.batch.header.differs_from(&self.header)
+        draft.batch.undo.savepoint() > self.savepoint || draft.batch.header.differs_from(&self.header)
     }
 
     /// Estimates the size of the later writes. The result is zero if the whole batch is smaller than a bulk transaction.
@@ -119,14 +119,18 @@ impl Baseline {
             return 0;
         }
         // A value that replaces an earlier change of the batch adds nothing to its size.
-        let values = draft.written_since(self.savepoint).filter_map(|key| draft.batch.changes.get(key)?.value.as_ref());
+        let values = draft
+            .batch
+            .undo
+            .written_since(self.savepoint)
+            .filter_map(|key| draft.batch.changes.get(key)?.value.as_ref());
         values.map(|value| value.len()).fold(draft.batch.bytes().saturating_sub(self.batch_bytes), usize::max)
     }
 
     /// Undoes all later writes. Their numbers are not reused, because an expiry among them is not undone.
     fn restore(self, draft: &mut DraftState) {
         debug_assert!(self.header.number <= draft.batch.header.number, "change numbers never decrease");
-        draft.roll_back(self.savepoint);
+        draft.batch.roll_back(self.savepoint);
         draft.batch.header = RegisterHeader { number: draft.batch.header.number, ..self.header };
     }
 }
@@ -538,7 +542,7 @@ impl BatchRunner {
                 let is_change = baseline.differs_from(draft);
                 let changed_bytes = baseline.changed_bytes(draft);
                 if !self.waiters.is_empty() {
-                    for key in draft.written_since(baseline.savepoint) {
+                    for key in draft.batch.undo.written_since(baseline.savepoint) {
                         self.waiters.wake(key);
                     }
                 }
@@ -552,7 +556,7 @@ impl BatchRunner {
                 if matches!(transaction, Transaction::StartSnapshot) {
                     self.is_closed = true;
                 }
-                draft.release_after(0);
+                draft.batch.undo.release_after(0);
                 self.work.completed += 1;
                 Attempt::Ran { outcome, is_change, changed_bytes }
             }
@@ -597,7 +601,7 @@ impl BatchRunner {
     ) -> Result<Outcome, Attempt> {
         // After a miss, the outcome is meaningless.
         let failure = draft.batch.failure.take();
-        let has_miss = draft.misses() > baseline.misses;
+        let has_miss = draft.batch.needs.count() > baseline.misses;
         let held = draft.batch.held();
         let has_memory = draft.batch.memory.admit_transaction(held);
         if has_miss
@@ -641,7 +645,7 @@ impl BatchRunner {
 
         let fits = match self.space {
             Space::Available => true,
-            Space::OutOfMemory | Space::Reserve(_) => !draft.grows_since(baseline.savepoint),
+            Space::OutOfMemory | Space::Reserve(_) => !draft.batch.undo.grows_since(baseline.savepoint),
             Space::Full => !baseline.differs_from(draft),
         };
         if !fits {
@@ -817,11 +821,14 @@ fn has_script(environment: &Environment, transaction: &Transaction) -> bool {
 
 /// Checks that each key and collection that has grown since a savepoint could fit into a cache.
 fn check_value_sizes(quota: &QuotaCheck, draft: &DraftState, savepoint: usize) -> Result<(), ServeError> {
-    if quota.cache_bytes().is_none() || !draft.grows_since(savepoint) || draft.batch.header.restore().is_some() {
+    if quota.cache_bytes().is_none()
+        || !draft.batch.undo.grows_since(savepoint)
+        || draft.batch.header.restore().is_some()
+    {
         return Ok(());
     }
     let mut collections: BTreeMap<u64, i64> = BTreeMap::new();
-    for (key, added_bytes) in draft.added_since(savepoint) {
+    for (key, added_bytes) in draft.batch.undo.added_since(savepoint) {
         let kind = InternalKey::of(key);
         if let Some(id) = internal_key::first_number(key).filter(|_| kind.is_some_and(InternalKey::is_user_data)) {
             *collections.entry(id).or_default() += added_bytes;
@@ -843,9 +850,9 @@ fn earlier_response(draft: &Draft, bundle: &Bundle) -> Result<Option<Result<Bund
         return Ok(None);
     }
     let draft = &mut *draft.lock();
-    let misses = draft.misses();
+    let misses = draft.batch.needs.count();
     let record = draft.entry(&InternalKey::Session.key(&[bundle.session])).value;
-    if draft.misses() > misses {
+    if draft.batch.needs.count() > misses {
         return Err(Pause::Load { required: draft.batch.needs.keys.len() });
     }
     Ok(record.and_then(|record| match blob::decode::<SessionRecord>(&record.0) {

@@ -85,7 +85,7 @@ async fn copy(
                 }
                 // All sequencers write the same record. The exception is a key from before the namespace became
                 // atomic, whose value depends on the majority that was read. Its images need distinct versions.
-                let version = if old.version == 0 { draft.next_number() } else { snapshot.number };
+                let version = if old.version == 0 { draft.batch.next_number() } else { snapshot.number };
                 let image = Entry { version, stamp: Stamp::at(snapshot.started_ms), ..old.clone() };
                 bytes += register::size(&key, &image);
                 images.push((image_key(&key, snapshot.number), image));

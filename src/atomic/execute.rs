@@ -248,7 +248,7 @@ impl Environment {
         let value =
             write.value.as_ref().map(|value| LiveValue { value: value.0.clone(), expires_at: write.expires_at });
         if is_eviction {
-            draft.notify(EventFlag::Evicted, "evicted", key);
+            draft.batch.notify(EventFlag::Evicted, "evicted", key);
             return Ok(Output::Number(draft.put(key.0.clone(), value, Some(write.request))));
         }
         Ok(Output::Number(replace(draft, key, value, Some(write.request))))
@@ -279,10 +279,10 @@ impl Environment {
             return Ok(self.clean_up(id, root));
         }
         let member_bytes = root.member_bytes();
-        let misses = self.draft.lock().misses();
+        let misses = self.draft.lock().batch.needs.count();
         let pages = root.clone().free_some(id, &*self.draft).unwrap_or_else(|| {
             let draft = &mut *self.draft.lock();
-            if draft.misses() > misses {
+            if draft.batch.needs.count() > misses {
                 return Vec::new();
             }
             // The collection is incomplete, for example after an interrupted import.
@@ -339,7 +339,7 @@ impl Environment {
                 limits::ATOMIC_SNAPSHOTS_MAX
             )));
         }
-        let number = draft.next_number();
+        let number = draft.batch.next_number();
         let until_ms = self.now_ms + millis(Knob::LeaseTime.time(limits::ATOMIC_SNAPSHOT_LEASE));
         draft.batch.header.snapshots.push(Snapshot { number, started_ms: self.now_ms, until_ms });
         Ok(Output::Number(number))
@@ -366,14 +366,14 @@ impl Environment {
 fn replace(draft: &mut DraftState, key: &Blob, value: Option<LiveValue>, request: Option<RequestId>) -> u64 {
     let Some(LiveValue { expires_at, .. }) = value else {
         if draft.batch.notifications.event_flags.publishes(EventFlag::Generic) && draft.header(key).value.is_some() {
-            draft.notify(EventFlag::Generic, "del", key);
+            draft.batch.notify(EventFlag::Generic, "del", key);
         }
         return draft.put(key.0.clone(), None, request);
     };
     let version = draft.put(key.0.clone(), value, request);
-    draft.notify(EventFlag::String, "set", key);
+    draft.batch.notify(EventFlag::String, "set", key);
     if expires_at.is_some() {
-        draft.notify(EventFlag::Generic, "expire", key);
+        draft.batch.notify(EventFlag::Generic, "expire", key);
     }
     version
 }

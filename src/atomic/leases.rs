@@ -50,7 +50,7 @@ pub(super) fn acquire(draft: &mut DraftState) -> Outcome {
         let text = format!("the namespace is at its limit of {} concurrent imports", limits::ATOMIC_LEASES_MAX);
         return Err(ServeError::Limit(text));
     }
-    let number = draft.next_number();
+    let number = draft.batch.next_number();
     draft.batch.header.leases.push(Lease { number, active_ms: draft.batch.now_ms, state: LeaseState::Acquired });
     Ok(Output::Number(number))
 }

@@ -412,7 +412,7 @@ impl Sequencer {
         let previous = earlier.value.as_ref().map(Publication::decode).transpose()?.map_or(0, |earlier| earlier.last);
 
         let draft = &mut self.draft;
-        let last = draft.next_number() + notifications.len() as u64 - 1;
+        let last = draft.batch.next_number() + notifications.len() as u64 - 1;
         draft.batch.header.number = last;
         let publication = Publication { previous, last, notifications };
         let bytes_max = if space == Space::Available { RECORDED_NOTIFICATIONS_BYTES_MAX } else { 0 };
@@ -691,7 +691,7 @@ impl Sequencer {
         for ((prefix, cursor), count) in std::mem::take(&mut needs.listings) {
             let buckets = storage.list(&prefix, cursor, count, now_ms, &flushed).await?;
             let draft = &mut self.draft;
-            draft.load_listing(self.coordinator.locator, &self.place.keyspace, prefix, buckets);
+            draft.batch.load_listing(self.coordinator.locator, &self.place.keyspace, prefix, buckets);
             if draft.batch.loaded_bytes > Knob::TransactionSize.size(limits::ATOMIC_LOADED_BYTES_MAX) {
                 break;
             }
@@ -719,7 +719,7 @@ impl Sequencer {
             let has_room = if found.omitted_bytes == 0 {
                 draft.load(key, found.entry, is_inherited)
             } else {
-                draft.load_header(key, found);
+                draft.batch.load_header(key, found);
                 true
             };
             let limit = if index + 1 < required {
