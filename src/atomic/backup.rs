@@ -33,7 +33,7 @@ use crate::{flushed, limits};
 
 /// The number of before-images that are read concurrently.
 const CONCURRENCY: usize = 4;
-/// The time between two attempts to start a snapshot that must wait until the records of a `FLUSHDB` are deleted.
+/// The time between two attempts to start a snapshot that a `FLUSHDB` has delayed.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl AtomicNamespaces {
@@ -92,7 +92,7 @@ impl AtomicNamespaces {
             let coordinator = self.coordinator();
             let view = coordinator.view();
             let keyspace = keyspace(&view, &namespace)?;
-            // A dead record may stand for a key that was live in the snapshot.
+            // A key that is now deleted or expired may have been live in the snapshot.
             let (records, mut next) = self.scan_records(&namespace, b"", cursor, scope).await?;
 
             let states = self.in_snapshot(&namespace, snapshot, &records, scope).await?;

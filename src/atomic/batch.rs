@@ -119,11 +119,8 @@ impl Baseline {
             return 0;
         }
         // A value that replaces an earlier change of the batch adds nothing to its size.
-        let values = draft
-            .batch
-            .undo
-            .written_since(self.savepoint)
-            .filter_map(|key| draft.batch.changes.get(key)?.value.as_ref());
+        let written = draft.batch.undo.written_since(self.savepoint);
+        let values = written.filter_map(|key| draft.batch.changes.get(key)?.value.as_ref());
         values.map(|value| value.len()).fold(draft.batch.bytes().saturating_sub(self.batch_bytes), usize::max)
     }
 

@@ -23,7 +23,7 @@ use crate::delivery::has_failed_store;
 use crate::sessions::AtomicNamespaces;
 use crate::storage::Place;
 
-/// The time between two looks at the queues.
+/// The time between two checks of the expiry queues.
 const INTERVAL: Duration = Duration::from_millis(200);
 /// The number of keys that are deleted together.
 const STEP_KEYS: usize = 128;

@@ -45,17 +45,17 @@ use crate::limits;
 use crate::register::Entries;
 use crate::storage::{Owner, Place, Storage, entry_of, unapplied};
 
-/// The change numbers of every staged record and of its tombstone.
+/// The fixed versions with which every staged record and its tombstone are stored.
 const LIVE: u64 = 1;
 const DELETED: u64 = 2;
 /// The size up to which the register holds the changes of a batch, and those of earlier batches. Beyond it, a batch stages
 /// its own changes or waits until the earlier ones are stored, either of which costs a round trip.
 const REGISTER_BYTES_MAX: usize = 64 * 1024;
-/// The same size if an owner is behind a slow link, where sending changes twice takes longer than that round trip.
+/// The lower limit that applies if an owner is behind a slow link, where sending changes twice takes longer than that round trip.
 const SLOW_REGISTER_BYTES_MAX: usize = 16 * 1024;
 /// Only one owner in each other site receives a record of this size from the sequencer. The others copy it from there.
 const COPIED_BYTES_MIN: usize = 256 * 1024;
-/// A shorter value is not worth a reference to an earlier record.
+/// The smallest value that is worth encoding as a reference to an earlier record.
 const SHARED_BYTES_MIN: usize = 64;
 
 /// The contents of a staged record.

@@ -16,8 +16,8 @@ use dynamomini_coordinator::{
     Coordinator, consensus, count, get, has_quorums, keyspace, policy, quorum_error, recreated, ring, scan,
     write_obstacle,
 };
-use dynamomini_membership::members::peers::{CallOptions, PeerError, unexpected};
 use dynamomini_handles::NodeHandles;
+use dynamomini_membership::members::peers::{CallOptions, PeerError, unexpected};
 use dynamomini_model::internal_key::InternalKey;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::record;
@@ -66,14 +66,15 @@ const GUESSED_BYTES: usize = 1024 * 1024;
 const GUESSED_BYTES_ON_WORKER: usize = 16 * 1024 * 1024;
 /// The number of runs after which a transaction evidently follows a chain of keys, so that guesses may wait for the disk.
 const RUNS_BEFORE_DISK_GUESSES: usize = 2;
-/// The same for a Redis server, where each guess takes a round trip. Descending a few collections needs fewer runs.
+/// The number of runs after which guesses may query a Redis server, which takes a round trip each. Reading the pages of a
+/// few collections needs fewer runs.
 const RUNS_BEFORE_SERVER_GUESSES: usize = 16;
 /// A run may wait for that server as long as all earlier runs have taken, or for this time. A chain thus needs few runs,
 /// and keys that form no chain, which are loaded faster together, at most double the time.
 const SERVER_GUESS_TIME_MIN: Duration = Duration::from_millis(50);
 /// The round trip from which reading a majority takes much longer than several reads from a disk.
 const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(20);
-/// Stands for the request of a change that no native client has sent.
+/// The placeholder request ID of a change that did not come from a native client.
 const NO_REQUEST: RequestId = RequestId { client: 0, sequence: 0 };
 
 /// One incarnation of an atomic namespace.

@@ -50,7 +50,7 @@ const CLEANUP_STEPS_MAX: usize = 64;
 pub(super) const BACKLOGS_QUEUED_MAX: usize = 1024;
 
 /// The versions of the records of sessions and clients, and of staged records, with the times at which they become
-/// obsolete. Those count from the first sighting by this node, so they do not depend on the wall clocks.
+/// obsolete. Each time counts from when this node first saw the version, so it does not depend on wall clocks.
 type Sightings = BTreeMap<Bytes, (u64, Instant)>;
 
 /// The position at which the search for stray pages continues.
@@ -112,7 +112,7 @@ impl SweepHistory {
 pub(super) async fn free_orphans(atomic: Arc<AtomicNamespaces>, mut orphans: Orphans) {
     while let Some((place, root_key)) = wait_idle(orphans.recv()).await {
         if InternalKey::of(&root_key) == Some(InternalKey::Register) {
-            // This can take minutes, and leaves orphans itself.
+            // Clearing can take minutes, and itself adds collections to this queue.
             let env = &atomic.coordinator().env;
             let atomic = atomic.clone();
             env.spawn("clear_flushed", async move {
@@ -361,7 +361,7 @@ async fn reduce_backlog(atomic: &Arc<AtomicNamespaces>, place: &Place, root_key:
     Ok(())
 }
 
-/// Frees the pages that cannot be found through a root, such as those that an interrupted restore by release 0.3.0 has stored.
+/// Frees the pages that cannot be found through a root, such as those of a collection that was restored incompletely.
 /// They are rare and pages are most of the data, so each sweep examines only a part of a large namespace.
 ///
 /// Returns the count of page writes at the start of the search, if the search has ended without finding such a page.

@@ -245,7 +245,7 @@ impl Waiters {
         self.due.first().copied()
     }
 
-    /// Records that a waiter has been tried, and must go on waiting.
+    /// Records that a waiter has been tried, and must keep waiting.
     pub(super) fn mark_tried(&mut self, ticket: Ticket, draft: &mut DraftState, now: Instant) {
         let now_ms = draft.batch.now_ms;
         let wait = self.waiters.get(&ticket.session).and_then(|(_, request)| request.bundle.wait.as_ref());

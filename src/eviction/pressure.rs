@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use dynamomini_common::env::track;
-use dynamomini_membership::members::peers::CallOptions;
 use dynamomini_handles::NodeHandles;
+use dynamomini_membership::members::peers::CallOptions;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_transport::Identity;
 use dynamomini_wire::error::ServeError;
@@ -18,7 +18,7 @@ use crate::tracked;
 
 /// The shortest time between two announcements, and their timeout.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The time for which an announcement applies. It outlasts a late one.
+/// The time for which an announcement applies. It covers the gap if the next announcement is late.
 const LIFETIME: Duration = Duration::from_secs(4);
 
 /// The announcements of this node.

@@ -30,7 +30,8 @@ impl Replica {
         let (hash, slot) = (self.locator.hash(), own_checkpoint_key(self.node));
         let previous = self.engine.get_many(std::slice::from_ref(&slot)).await?.pop().flatten();
         let mut mutations = vec![Mutation::Put { slot, value: encode_own_checkpoint(hash, own) }];
-        // After a downgrade, the list of unvoted keys is outdated. The new checkpoint must not make it look valid.
+        // If the previous process did not maintain the list of unvoted keys, the new checkpoint must not make that
+        // outdated list look valid.
         if previous.is_some_and(|previous| !maintains_unvoted(hash, &previous)) {
             mutations.push(Mutation::Delete { slot: unvoted_key(self.node) });
         }
