@@ -3,6 +3,7 @@
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::{Namespace, NodeName};
+use dynamomini_transport::release::{Release, too_old_message};
 use dynamomini_transport::{Identity, Permission};
 use dynamomini_wire::consensus::Submission;
 use dynamomini_wire::error::ServeError;
@@ -89,6 +90,20 @@ pub(crate) fn check_command(from: &Identity, submission: &Submission) -> Result<
     }
 }
 
+/// Rejects a request of a node whose release is too old, or is not known yet. A new node fetches the cluster view before
+/// its release can be checked, and may then perform a gossip handshake with its seeds.
+pub(crate) fn check_release(name: &NodeName, release: Release, request: &Request) -> Result<(), ServeError> {
+    match (release, request) {
+        (Release::Supported, _) | (_, Request::View) | (Release::Unknown, Request::Gossip(_)) => Ok(()),
+        (Release::TooOld, _) => Err(ServeError::Forbidden(too_old_message(name))),
+        // The command line may use the certificate of a node.
+        (Release::Unknown, _) if request.properties().callers != Callers::Members => Ok(()),
+        (Release::Unknown, _) => {
+            Err(ServeError::Unavailable(format!("the release of node {name} has not been checked yet").into()))
+        }
+    }
+}
+
 /// Rejects a node that is not a member.
 ///
 /// The error is retryable, because membership changes take time to spread and another node may accept the request.
@@ -99,4 +114,28 @@ fn check_member(base: &NodeHandles, name: &NodeName) -> Result<(), ServeError> {
     }
     let cluster = base.view().info().cluster.clone();
     Err(ServeError::Unavailable(format!("node {name} is not a member of cluster {cluster}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use dynamomini_wire::blob::Blob;
+    use dynamomini_wire::gossip::GossipRequest;
+
+    use super::*;
+
+    #[test]
+    fn replica_requests_need_a_supported_release() {
+        let name = "n2".parse().unwrap();
+        let gossip = Request::Gossip(GossipRequest::Ping(Blob::copy(b"")));
+        for (request, expected) in [
+            (Request::View, [true, true, true]),
+            (gossip, [true, true, false]),
+            (Request::Status, [true, true, false]),
+            (Request::Apply(Vec::new()), [true, false, false]),
+        ] {
+            let releases = [Release::Supported, Release::Unknown, Release::TooOld];
+            let served = releases.map(|release| check_release(&name, release, &request).is_ok());
+            assert_eq!(served, expected, "{request:?}");
+        }
+    }
 }

@@ -386,7 +386,8 @@ impl Serve {
     /// Checks that this node currently serves the sender of a request.
     fn check_sender(&self, caller: &Caller<'_>, traced: &Traced) -> Result<(), ServeError> {
         self.check_sender_layout(traced)?;
-        if let (Identity::Node(name), Some(_)) = (caller.identity, caller.peer) {
+        if let (Identity::Node(name), Some(peer)) = (caller.identity, caller.peer) {
+            rights::check_release(name, peer.release(), &traced.request)?;
             self.0.peers.check_sender(name, caller.sent.unwrap_or(caller.arrived), &traced.request)?;
             self.0.rebalancer.check_earlier_member(traced.request.properties().kind, traced.layout)?;
         }

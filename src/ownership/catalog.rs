@@ -11,10 +11,9 @@ use dynamomini_placement::catalog::{CatalogChange, CatalogError};
 use dynamomini_placement::layout::{Ballot, Change, ChangeError, VoteRejection};
 use dynamomini_placement::plan::Shortage;
 use dynamomini_placement::view::ClusterView;
-use dynamomini_transport::tls::{OLDEST_NODE_PROTOCOL, too_old_message};
+use dynamomini_transport::release::{is_too_old, too_old_message};
 use dynamomini_wire::catalog::CatalogOutcome;
 use dynamomini_wire::error::ServeError;
-use dynamomini_wire::gossip::MemberStatus;
 use dynamomini_wire::layout::{LayoutReply, LayoutRequest};
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, join_all};
@@ -151,16 +150,14 @@ impl Rebalancer {
     /// change must be rejected.
     pub(super) async fn check_new_member(&self, change: &Change) -> Result<Option<ChangeError>, ServeError> {
         let Some(name) = change.newcomer() else { return Ok(None) };
-        // A node that is too old cannot connect to this node. It can still appear alive in gossip, through a member
-        // that runs the previous release.
+        // A node that is too old cannot connect to this node. Gossip may still have its record.
         if self.peer(ClusterHash::node_id(name)).is_connected() {
             return Ok(None);
         }
 
         let gossiped = self.gossip.report().await?.members;
-        let is_too_old =
-            |member: &MemberStatus| member.name == *name && member.protocol < u16::from(OLDEST_NODE_PROTOCOL);
-        Ok(gossiped.iter().any(is_too_old).then(|| ChangeError::Limit(too_old_message(name))))
+        let is_rejected = gossiped.iter().any(|member| member.name == *name && is_too_old(&member.software));
+        Ok(is_rejected.then(|| ChangeError::Limit(too_old_message(name))))
     }
 
     /// Sends the catalog to the connected members, and returns the members that have not adopted it.

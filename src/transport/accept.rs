@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use crate::counters::{HandshakeFailure, NetCounters};
 use crate::duplex::{Duplex, HandshakeGuard, Offers};
 use crate::error::{describe, handshake_failure};
-use crate::established::{Authenticator, Rejection};
+use crate::established::{Authenticator, Rejection, ReleaseError};
 use crate::limits;
 use crate::serve::{Handler, ServeContext, Serving};
 
@@ -106,6 +106,12 @@ impl Admission {
             Ok(established) => established,
             Err(Rejection { kind, message }) => return self.rejections.record(address, kind, &message),
         };
+        match self.authenticator.check_release(&established).await {
+            Ok(()) => {}
+            // The link to the node may be in a long backoff. Its next attempt gives it the reason that `doctor` reports.
+            Err(ReleaseError::TooOld { node, is_new: true }) => return self.offers.wake_link(&node),
+            Err(ReleaseError::TooOld { is_new: false, .. } | ReleaseError::NoReply) => return,
+        }
         self.counters.handshakes_ok.increment();
         tracing::debug!(target: LOG_TARGET, peer = %established.peer.label(), "connected");
 

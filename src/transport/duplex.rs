@@ -106,6 +106,11 @@ impl Offers {
         Some(guard)
     }
 
+    /// Makes the link to a node check its connection, or reconnect at once.
+    pub(super) fn wake_link(&self, node: &NodeName) {
+        self.slot(node).offered.notify_one();
+    }
+
     /// Records an incoming handshake from an address until the returned guard is dropped.
     pub(super) fn track_handshake(self: &Arc<Self>, from: SocketAddr) -> HandshakeGuard {
         let guard = HandshakeGuard { offers: self.clone(), from: canonical(from), ended: CancellationToken::new() };

@@ -16,13 +16,14 @@ use tokio::sync::{Notify, mpsc};
 use crate::accept::ConnectionSources;
 use crate::chain::ChainLink;
 use crate::connection::{Connection, ConnectionParts, ConnectionShared};
-use crate::counters::{HandshakeFailure, NetCounters};
+use crate::counters::NetCounters;
 use crate::duplex::{Duplex, Offers};
 use crate::duplication::{Allowances, DuplicatingSocket};
 use crate::error::{CloseCode, NetError, connection_lost, handshake_failure};
-use crate::established::{Authenticator, Established, Rejection};
+use crate::established::{Authenticator, Established, Rejection, ReleaseError};
 use crate::identity::Certificate;
 use crate::keepalive::Keepalive;
+use crate::release::too_old_message;
 use crate::runtime::EnvRuntime;
 use crate::serve::{Handler, ServeContext};
 use crate::settings::{EndpointKeys, QuicConfig, QuicSource, TransportSettings};
@@ -173,7 +174,7 @@ impl Endpoint {
 
         let trust = Trust::new(material, inputs.provider.clone(), &scope);
         scope.job("certificate_expiry", trust.clone().enforce_expiry());
-        let authenticator = Authenticator { trust, counters: counters.clone(), allowances };
+        let authenticator = Authenticator { trust, counters: counters.clone(), allowances, releases: Arc::default() };
 
         let offers = Arc::new(Offers::new(env));
         let (outgoing, to_serve) = mpsc::channel(limits::HANDSHAKES_MAX);
@@ -226,23 +227,41 @@ impl Endpoint {
     /// Returns `NotSent` if the node does not respond, and `Refused` if either side rejects the other.
     pub async fn connect(&self, address: SocketAddr, expect: &Expect, lanes: usize) -> Result<Connection, NetError> {
         let established = self.handshake(self.config().client, address, expect).await?;
-        Ok(self.open_requester(established, None, lanes))
+        self.complete(established, lanes).await
     }
 
-    /// Like `connect`, but proposes a duplex connection. If the remote node agrees, it can send its own requests over
-    /// the same connection, and this endpoint serves them.
-    pub(super) async fn connect_duplex(
+    /// Performs the first step of `connect`, but proposes a duplex connection. If the remote node agrees, it can send its
+    /// own requests over the same connection, and this endpoint serves them. [`Self::complete`] is the second step.
+    pub(super) async fn handshake_duplex(
         &self,
         address: SocketAddr,
         expect: &Expect,
-        lanes: usize,
-    ) -> Result<Connection, NetError> {
+    ) -> Result<Arc<Established>, NetError> {
         // An endpoint that is shutting down accepts no requests, but may still need to send some.
-        if self.0.serving.is_stopping() {
-            return self.connect(address, expect, lanes).await;
+        let config = if self.0.serving.is_stopping() { self.config().client } else { self.config().duplex };
+        self.handshake(config, address, expect).await
+    }
+
+    /// Checks the release of the peer of an outgoing connection, and starts using the connection.
+    pub(super) async fn complete(&self, established: Arc<Established>, lanes: usize) -> Result<Connection, NetError> {
+        let label = established.peer.label();
+        match self.0.authenticator.check_release(&established).await {
+            Ok(()) => self.0.counters.handshakes_ok.increment(),
+            Err(ReleaseError::TooOld { node, .. }) => {
+                return Err(NetError::refused(label, too_old_message(&node), ConnectFailureCause::OldRelease));
+            }
+            // A link learns of the revocation from the closed connection.
+            Err(ReleaseError::NoReply) if established.peer.has_reported_revocation() => {
+                return Ok(self.open_requester(established, None, lanes));
+            }
+            Err(ReleaseError::NoReply) => {
+                return Err(match established.quic.close_reason() {
+                    Some(error) => connection_lost(label, &error).before_sending(),
+                    None => NetError::not_sent(label, "the node did not reply to the check of its release"),
+                });
+            }
         }
 
-        let established = self.handshake(self.config().duplex, address, expect).await?;
         let Some(duplex) = Duplex::upgrade(&established, &self.0.serving.child()) else {
             return Ok(self.open_requester(established, None, lanes));
         };
@@ -272,16 +291,10 @@ impl Endpoint {
             self.0.counters.record_handshake_failure(handshake_failure(&error));
             connection_lost(&label, &error).before_sending()
         })?;
-        let established = self.0.authenticator.outgoing(quic, started).map_err(|Rejection { kind, message }| {
+        self.0.authenticator.outgoing(quic, started).map_err(|Rejection { kind, message }| {
             self.0.counters.record_handshake_failure(kind);
-            let cause = match kind {
-                HandshakeFailure::Protocol => ConnectFailureCause::OldRelease,
-                _ => ConnectFailureCause::Certificate,
-            };
-            NetError::refused(&label, message, cause)
-        })?;
-        self.0.counters.handshakes_ok.increment();
-        Ok(established)
+            NetError::refused(&label, message, ConnectFailureCause::Certificate)
+        })
     }
 
     /// Creates the request-sending side of an established connection. For a duplex connection, `serving` is the task

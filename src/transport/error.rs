@@ -7,6 +7,7 @@ use dynamomini_model::connect_failure::ConnectFailureCause;
 use quinn::{ConnectionError, VarInt};
 
 use crate::counters::HandshakeFailure;
+use crate::release::no_common_protocol_message;
 use crate::trust::Distrust;
 
 /// The reason why a request got no reply. Cheap to clone, since all pending requests of a connection share one error.
@@ -166,6 +167,7 @@ pub(crate) fn describe(error: &ConnectionError) -> String {
     };
 
     let side = if from_peer { "the peer rejected this process" } else { "this process rejected the peer" };
+    let no_common_protocol = no_common_protocol_message();
     let cause = match (number, from_peer) {
         (45, true) => {
             "this process's certificate has expired or is not valid yet; issue a new one, or correct the clocks"
@@ -177,7 +179,7 @@ pub(crate) fn describe(error: &ConnectionError) -> String {
         (45, false) => "its certificate has expired or is not valid yet; it needs a new one, or a clock is wrong",
         (48 | 51, false) => "its certificate was issued by a different CA",
         (116, false) => "it presented no certificate",
-        (120, _) => "there is no common protocol version; upgrade the older side",
+        (120, _) => &no_common_protocol,
         (46, true) => "this process's certificate has the wrong role",
         _ => "the certificate or handshake is invalid",
     };
@@ -193,7 +195,7 @@ pub(crate) fn connection_lost(peer: &str, error: &ConnectionError) -> NetError {
     // executed.
     if alert(error).is_some() {
         let cause = match handshake_failure(error) {
-            HandshakeFailure::Protocol => ConnectFailureCause::Other,
+            HandshakeFailure::Protocol => ConnectFailureCause::OldRelease,
             _ => ConnectFailureCause::Certificate,
         };
         return NetError::refused(peer, reason, cause);

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use dynamomini_model::types::NodeName;
 use rustls::pki_types::CertificateDer;
 use tokio::time::Instant;
 
@@ -10,9 +11,10 @@ use crate::duplication::Allowances;
 use crate::error::CloseCode;
 use crate::identity::Identity;
 use crate::peer::Peer;
-use crate::tls::{KeyUsage, OLDEST_NODE_PROTOCOL, too_old_message};
-use crate::transit;
+use crate::release::{Release, Releases, SHARED_PROTOCOL, too_old_message};
+use crate::tls::KeyUsage;
 use crate::trust::{Distrust, Monitor, Trust};
+use crate::{release, transit};
 
 /// An authenticated connection. It is shared by the code that sends requests and the code that serves requests. The
 /// connection is closed when both have dropped it, or when the peer's certificate is no longer trusted.
@@ -35,12 +37,23 @@ pub(super) struct Rejection {
     pub(super) message: String,
 }
 
+/// The reason why a node has not passed the check of its release.
+pub(super) enum ReleaseError {
+    TooOld {
+        node: NodeName,
+        /// Whether the previous check of the node had another result.
+        is_new: bool,
+    },
+    NoReply,
+}
+
 /// Authenticates the peers of an endpoint's new connections.
 #[derive(Clone)]
 pub(crate) struct Authenticator {
     pub(super) trust: Arc<Trust>,
     pub(super) counters: Arc<NetCounters>,
     pub(super) allowances: Arc<Allowances>,
+    pub(super) releases: Arc<Releases>,
 }
 
 impl Authenticator {
@@ -59,6 +72,42 @@ impl Authenticator {
         self.establish(quic, first_packet_at, first_packet_at)
     }
 
+    /// Checks the release of a peer, and closes the connection if the release is too old. The connection must not be used
+    /// before this check.
+    pub(super) async fn check_release(&self, established: &Established) -> Result<(), ReleaseError> {
+        let Established { quic, peer, .. } = established;
+        let Some(node) = self.other_node(peer) else { return Ok(()) };
+        if peer.protocol() > SHARED_PROTOCOL {
+            self.releases.set(node, Release::Unknown);
+            return Ok(());
+        }
+        if !can_send_requests(quic, peer) {
+            return Ok(());
+        }
+
+        match Box::pin(release::probe(quic)).await {
+            Release::Supported => {
+                self.releases.set(node, Release::Supported);
+                Ok(())
+            }
+            Release::TooOld => {
+                let is_new = self.releases.set(node, Release::TooOld);
+                self.counters.record_handshake_failure(HandshakeFailure::Protocol);
+                quic.close(CloseCode::Rejected.code(), too_old_message(node).as_bytes());
+                Err(ReleaseError::TooOld { node: node.clone(), is_new })
+            }
+            Release::Unknown => Err(ReleaseError::NoReply),
+        }
+    }
+
+    /// Returns the name of the peer if both sides are nodes.
+    fn other_node<'a>(&self, peer: &'a Peer) -> Option<&'a NodeName> {
+        match (peer.identity(), self.trust.material().identity()) {
+            (Identity::Node(name), Identity::Node(_)) => Some(name),
+            _ => None,
+        }
+    }
+
     fn establish(
         &self,
         quic: quinn::Connection,
@@ -75,16 +124,14 @@ impl Authenticator {
         let chain = quic.peer_identity().and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
         let chain = chain.unwrap_or_default();
         let peer = Peer::new(quic, &chain, self.allowances.clone());
-        let peer = peer.map_err(|error| Rejection { kind: HandshakeFailure::Role, message: error.to_string() })?;
-        let peer = Arc::new(peer);
-
-        // Every connection between two nodes passes this check, whichever side opened it. It cannot be left to the
-        // protocol negotiation, because clients may still use the old versions and only the certificate shows the role.
-        if peer.protocol() < OLDEST_NODE_PROTOCOL
-            && let (Identity::Node(name), Identity::Node(_)) = (peer.identity(), self.trust.material().identity())
+        let mut peer = peer.map_err(|error| Rejection { kind: HandshakeFailure::Role, message: error.to_string() })?;
+        if peer.protocol() <= SHARED_PROTOCOL
+            && !can_send_requests(quic, &peer)
+            && let Some(release) = self.other_node(&peer).map(|node| self.releases.get(node))
         {
-            return Err(Rejection { kind: HandshakeFailure::Protocol, message: too_old_message(name) });
+            peer.set_release(release);
         }
+        let peer = Arc::new(peer);
 
         let disconnect = {
             let (quic, peer, counters) = (quic.clone(), peer.clone(), self.counters.clone());
@@ -102,6 +149,10 @@ impl Authenticator {
             Err(reason) => Err(Rejection { kind: reason.into(), message: reason.message(peer.identity()) }),
         }
     }
+}
+
+fn can_send_requests(quic: &quinn::Connection, peer: &Peer) -> bool {
+    quic.side().is_client() || peer.is_duplex()
 }
 
 impl Drop for Established {

@@ -37,6 +37,8 @@ pub mod limits;
 #[doc(hidden)]
 pub mod peer;
 #[doc(hidden)]
+pub mod release;
+#[doc(hidden)]
 pub mod settings;
 #[doc(hidden)]
 pub mod tls;

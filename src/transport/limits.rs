@@ -30,6 +30,8 @@ pub const UNVALIDATED_HANDSHAKES_MAX: usize = 64;
 pub const CONNECTION_COUNTERS_MAX: usize = 2 * MEMBERS_MAX;
 /// Number of (address, reason) pairs that a node remembers in order to log each rejected peer only once.
 pub const LOGGED_REJECTIONS_MAX: usize = 1024;
+/// Number of nodes whose release an endpoint remembers.
+pub const CHECKED_NODES_MAX: usize = 2 * MEMBERS_MAX;
 /// Maximum size of the file of certificate revocation lists, `tls.crl`.
 pub const CRL_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Timeout of a handshake.

@@ -702,7 +702,7 @@ impl LinkCore {
         }
 
         endpoint.offers().wait_for_handshake(address).await;
-        let mut outgoing = std::pin::pin!(endpoint.connect_duplex(address, expect, settings.lanes));
+        let mut outgoing = std::pin::pin!(endpoint.handshake_duplex(address, expect));
         loop {
             if let Some(connection) = self.take_offer(address) {
                 return Ok(connection);
@@ -711,7 +711,7 @@ impl LinkCore {
             // is complete, the peer may already be sending requests on that connection.
             tokio::select! {
                 biased;
-                result = &mut outgoing => return result,
+                established = &mut outgoing => return endpoint.complete(established?, settings.lanes).await,
                 () = self.offered() => {}
             }
         }

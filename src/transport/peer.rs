@@ -9,6 +9,7 @@ use rustls::pki_types::CertificateDer;
 use crate::duplication::Allowances;
 use crate::identity::{Certificate, Identity, IdentityError, KeyHash};
 use crate::loss::{LossMonitor, PathReport};
+use crate::release::Release;
 use crate::tls::FIRST_PROTOCOL;
 use crate::trust::{Distrust, Verdict};
 use crate::{error, identity, tls};
@@ -33,6 +34,7 @@ pub struct Peer {
     verdict: Verdict,
     protocol: u8,
     is_duplex: bool,
+    release: Release,
     quic: quinn::Connection,
     loss: LossMonitor,
 }
@@ -56,6 +58,7 @@ impl Peer {
             verdict: Verdict::default(),
             protocol,
             is_duplex,
+            release: Release::Supported,
             quic: quic.clone(),
             loss: LossMonitor::new(allowances),
         })
@@ -69,6 +72,16 @@ impl Peer {
     /// Returns the negotiated protocol version.
     pub fn protocol(&self) -> u8 {
         self.protocol
+    }
+
+    /// Returns the peer's release. It is always [`Release::Supported`], except on an incoming connection of a node that is
+    /// not duplex. The handler must then decide which requests to serve.
+    pub fn release(&self) -> Release {
+        self.release
+    }
+
+    pub(super) fn set_release(&mut self, release: Release) {
+        self.release = release;
     }
 
     /// Returns the certificate with which the peer authenticated.

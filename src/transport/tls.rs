@@ -35,10 +35,6 @@ pub const ALPN: &[&[u8]] = &[b"dynamomini/6", b"dynamomini/5"];
 pub(crate) const DUPLEX: &[&[u8]] = &[b"dynamomini-duplex/6", b"dynamomini-duplex/5"];
 /// The first protocol version, which every build supports.
 pub const FIRST_PROTOCOL: u8 = 1;
-/// The oldest protocol version that two nodes may use with each other. Clients may use any version.
-pub const OLDEST_NODE_PROTOCOL: u8 = 5;
-/// The release that introduced [`OLDEST_NODE_PROTOCOL`].
-const OLDEST_NODE_RELEASE: &str = "0.4.0";
 
 /// The suffix of the TLS server name. To connect to a specific node, a client passes `NAME.node` to TLS as the server
 /// name. The suffix is needed because a node name may consist of digits only, which is not a valid host name.
@@ -401,13 +397,6 @@ pub(crate) fn protocol_of(quic: &quinn::Connection) -> (u8, bool) {
 /// Returns the newest protocol version that this build supports.
 pub fn newest_protocol() -> u8 {
     protocol_number(ALPN[0])
-}
-
-/// Returns the message that rejects a node whose protocol is older than [`OLDEST_NODE_PROTOCOL`]. The rejected node
-/// shows the message too, and `doctor` of release 0.3.0 recognizes its beginning.
-pub fn too_old_message(node: &NodeName) -> String {
-    let version = env!("CARGO_PKG_VERSION");
-    format!("node {node} is too old to run next to version {version}; upgrade it to {OLDEST_NODE_RELEASE} first")
 }
 
 fn protocol_number(name: &[u8]) -> u8 {

@@ -5,6 +5,7 @@ mod hostile;
 mod lifecycle;
 mod material;
 mod raw;
+mod release;
 mod traffic;
 mod trust;
 

@@ -11,6 +11,7 @@ use dynamomini_common::env::PollScheduler;
 use dynamomini_model::types::NodeId;
 use dynamomini_storage::StateFile;
 use dynamomini_transport::datagram::PORT_PROBE;
+use dynamomini_transport::release::is_too_old;
 use dynamomini_transport::tls::TlsError;
 use dynamomini_transport::{Datagrams, TlsMaterial, newest_protocol};
 use dynamomini_wire::blob::Blob;
@@ -23,7 +24,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::limits;
 use crate::members::gossip::command::DriverCommand;
 use crate::members::gossip::members::SavedMembers;
-use crate::members::gossip::snapshot::MembershipSnapshot;
+use crate::members::gossip::snapshot::{MembershipSnapshot, liveness};
 use crate::members::gossip::warn::Warnings;
 use crate::members::gossip::{Gossip, GossipParts, LocalState, Prepared, address, name_conflict};
 use crate::members::outages::Contact;
@@ -585,10 +586,11 @@ impl Driver {
         self.swim.member(node).map_or_else(|| node.to_string(), |member| member.record.name.to_string())
     }
 
-    /// Logs a membership change. These lines keep the format of earlier releases, because operators search their logs
-    /// for them. In that format, a dead member is called `failed`.
+    /// Logs a membership change. The manual shows these lines, in which a dead member is called `failed`.
     fn log_event(&self, node: NodeId, state: &str) {
-        tracing::info!("member {} {state}", self.name_of(node));
+        if self.swim.member(node).is_none_or(|member| !is_too_old(&member.record.software)) {
+            tracing::info!("member {} {state}", self.name_of(node));
+        }
     }
 
     /// Publishes a member's current health to request routing, so that dead members are skipped.
@@ -662,7 +664,7 @@ impl Driver {
 
 fn health(member: &MemberSnapshot) -> MemberHealth {
     MemberHealth {
-        liveness: member.liveness,
+        liveness: liveness(member),
         storage: member.record.storage,
         process_id: member.record.process_id,
         since: Instant::now(),

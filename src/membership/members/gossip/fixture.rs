@@ -18,7 +18,7 @@ pub(crate) fn record(name: &str) -> Record {
         admin: None,
         zone: "z".parse().unwrap(),
         weight: 100,
-        software: "0.1.0".to_owned(),
+        software: env!("CARGO_PKG_VERSION").to_owned(),
         protocol: 1,
         state: ClusterState::Active,
         storage: StorageHealth::Ok,

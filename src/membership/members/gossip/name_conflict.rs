@@ -16,7 +16,6 @@ use std::time::Duration;
 use dynamomini_common::limits;
 use dynamomini_model::types::NodeId;
 use dynamomini_transport::{Expect, link};
-use dynamomini_wire::error::ServeError;
 use dynamomini_wire::gossip::{GossipReply, GossipRequest, MemberState};
 use dynamomini_wire::rpc::{Reply, Request, Traced};
 use tokio::time::{Instant, sleep, timeout};
@@ -117,8 +116,6 @@ async fn is_duplicate_at(gossip: &Gossip, address: &str) -> Result<bool, String>
             Ok(Reply::Gossip(GossipReply::Hello(hello))) => {
                 return Ok(hello.cluster == gossip.cluster && hello.process_id != gossip.process_id.0);
             }
-            // A node of 0.4.0 rejects every handshake that comes from its own name.
-            Ok(Reply::Error(ServeError::Forbidden(_))) => return Ok(true),
             Ok(_) => reason = "unexpected response to a handshake".to_owned(),
             Err(error) => reason = error.to_string(),
         }
