@@ -6,7 +6,6 @@ use dynamomini_model::types::{Namespace, NodeName};
 use dynamomini_placement::catalog::{Catalog, CatalogChange, CatalogError, NamespaceSettings};
 use dynamomini_transport::TlsMaterial;
 use dynamomini_transport::identity::KeyHash;
-use dynamomini_wire::catalog;
 use dynamomini_wire::catalog::{CatalogOutcome, CatalogReply, CatalogRequest, NamespacesReport};
 use dynamomini_wire::rpc::{Reply, Request, ServeError};
 
@@ -158,19 +157,9 @@ impl Client {
     }
 
     async fn catalog_request(&self, node: &NodeName, request: CatalogRequest) -> Result<CatalogReply, ClientError> {
-        let response = self.request_node(node, Request::Catalog(request)).await;
-        let protocol = self.routes().table().and_then(|table| table.target_by_name(node)?.link.protocol());
-        match response {
-            Ok(Reply::Catalog(reply)) => Ok(reply),
-            Ok(_) => Err(unexpected()),
-            Err(_) if protocol.is_some_and(|protocol| protocol < catalog::PROTOCOL) => {
-                Err(ClientError::Rejected(catalog_needs_upgrade(node)))
-            }
-            Err(error) => Err(error),
+        match self.request_node(node, Request::Catalog(request)).await? {
+            Reply::Catalog(reply) => Ok(reply),
+            _ => Err(unexpected()),
         }
     }
-}
-
-fn catalog_needs_upgrade(node: &NodeName) -> ServeError {
-    ServeError::Unavailable(catalog::upgrade_incomplete(std::slice::from_ref(node)))
 }

@@ -15,7 +15,6 @@ use bytes::Bytes;
 use dynamomini_common::meter::micros;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::direct::{DirectGet, DirectRead};
-use dynamomini_wire::relay;
 use dynamomini_wire::rpc::{Reply, Request, Traced};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -155,8 +154,7 @@ impl Client {
 
         let now_ms = self.routes().now_us() / 1_000;
         let owners = table.owners(&gets.namespace, table.view.place(&gets.namespace, key).1).iter();
-        let is_usable =
-            |owner: &&Arc<Target>| owner.state() == NodeState::Ready && owner.link.protocol() >= Some(relay::PROTOCOL);
+        let is_usable = |owner: &&Arc<Target>| owner.state() == NodeState::Ready && owner.link.is_up();
         let owners = owners.map(|owner| &table.targets[usize::from(*owner)]).filter(is_usable);
         let mut owners: Vec<(u64, Arc<Target>)> = owners.map(|owner| (owner.rtt_us(now_ms), owner.clone())).collect();
         owners.sort_by_key(|(rtt_us, _)| *rtt_us);
@@ -219,8 +217,7 @@ impl Client {
 
 /// Sends a request to one owner, without retries. Returns `None` if there is no reply.
 pub(super) async fn ask_owner(owner: &Target, request: Traced, deadline: Instant) -> Option<Reply> {
-    let response =
-        owner.link.request_with_protocol(request.request.protocol(), deadline, |frame| encode(&request, frame));
+    let response = owner.link.request_until(deadline, |frame| encode(&request, frame));
     Reply::decode(&response.await.ok()?).ok()
 }
 

@@ -3,32 +3,32 @@
 pub use dynamomini_common::limits::*;
 
 /// Number of keys for which a watch remembers the last delivered state, to drop the duplicates from other owners.
-pub const WATCHED_KEYS_MAX: usize = 64 * 1024;
+pub(crate) const WATCHED_KEYS_MAX: usize = 64 * 1024;
 /// Maximum length of a watch's resume token.
-pub const RESUME_TOKEN_MAX: usize = 256 * 1024;
+pub(crate) const RESUME_TOKEN_MAX: usize = 256 * 1024;
 /// Number of reads and writes that a client sends concurrently however slow the cluster is. The client sends more as
 /// long as the cluster keeps up.
-pub const CLIENT_WINDOW_MIN: usize = 64;
+pub(crate) const CLIENT_WINDOW_MIN: usize = 64;
 /// Maximum number of operations that a client has in flight. Further operations wait. A large request counts as one
 /// operation for every [`CLIENT_OPERATION_BYTES`] of its size.
 pub const CLIENT_OPERATIONS_MAX: usize = 16 * 1024;
 /// Request size that counts as one operation towards [`CLIENT_OPERATIONS_MAX`].
-pub const CLIENT_OPERATION_BYTES: usize = 16 * 1024;
+pub(crate) const CLIENT_OPERATION_BYTES: usize = 16 * 1024;
 /// Maximum number of concurrent attempts of one operation, on different nodes.
-pub const CLIENT_ATTEMPTS_MAX: usize = 3;
+pub(crate) const CLIENT_ATTEMPTS_MAX: usize = 3;
 /// Maximum number of non-owner nodes that a client tries in one pass over the nodes, after all owners of the key have
 /// failed.
-pub const CLIENT_NON_OWNERS_MAX: usize = 4;
+pub(crate) const CLIENT_NON_OWNERS_MAX: usize = 4;
 /// Maximum number of concurrent updates of one key by one client. Further updates wait.
 pub const KEY_UPDATES_MAX: u32 = 8;
 /// Number of keys for which a client remembers its writer IDs. At this number, it forgets all that are not in use.
-pub const UPDATED_KEYS_MAX: usize = 16 * 1024;
+pub(crate) const UPDATED_KEYS_MAX: usize = 16 * 1024;
 /// Number of keys for which a session remembers a context. The least recently used ones are evicted.
 pub const SESSION_KEYS_MAX: usize = 64 * 1024;
 /// Number of keys in a session token. It holds the most recently used ones.
 pub const SESSION_TOKEN_KEYS_MAX: usize = 64;
 /// Maximum length of a session token. Only the longest keys with the largest contexts come near it.
-pub const SESSION_TOKEN_MAX: usize = 4 * 1024 * 1024;
+pub(crate) const SESSION_TOKEN_MAX: usize = 4 * 1024 * 1024;
 
 const _: () = assert!(BATCH_BYTES_MAX / CLIENT_OPERATION_BYTES < CLIENT_OPERATIONS_MAX, "a batch must be admitted");
 // A key has two contexts with up to 30 bytes per actor, and Base64 adds a third.

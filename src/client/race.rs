@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::BytesMut;
 use dynamomini_common::env::millis;
 use dynamomini_transport::NetError;
+use dynamomini_wire::fields;
 use dynamomini_wire::rpc::{Reply, Traced};
-use dynamomini_wire::{consensus, fields};
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 use tracing::Instrument;
@@ -189,11 +189,9 @@ async fn send_attempt(
     }
 
     if request.request.as_write().is_some_and(|put| put.retry) {
-        // The node's protocol version is known only once it is connected.
-        let protocol = target.link.connection(deadline).await.map_err(AttemptError::Link)?.peer().protocol();
-        if protocol >= consensus::PROTOCOL {
-            request.request = request.request.into_retry(millis(called_at.elapsed()));
-        }
+        // Connect first, so that the age includes the time of the handshake.
+        target.link.connection(deadline).await.map_err(AttemptError::Link)?;
+        request.request = request.request.into_retry(millis(called_at.elapsed()));
     }
 
     let protocol = request.request.protocol();

@@ -214,7 +214,7 @@ impl Routes {
     }
 }
 
-/// Appends a no-op request to a frame. Nodes of every release respond to this request.
+/// Appends a no-op request to a frame.
 pub(crate) fn encode_noop(frame: &mut BytesMut) {
     let noop = GetRequest {
         namespace: Namespace::default(),

@@ -228,10 +228,9 @@ impl Poller {
         let target = target.clone();
         let trace = self.client.next_trace_id();
         async move {
-            let protocol = request.protocol();
             let deadline = Instant::now() + timeout;
             let request = Traced { trace, layout: None, request };
-            let response = target.link.request_with_protocol(protocol, deadline, |frame| encode(&request, frame)).await;
+            let response = target.link.request_until(deadline, |frame| encode(&request, frame)).await;
             (node, decode_response(&target, response))
         }
     }
@@ -322,7 +321,7 @@ impl Watch {
     ///
     /// # Errors
     /// Returns [`ClientError::Unreachable`] if no node has responded within the client's operation timeout, and other
-    /// errors if a node rejects the watch or is too old to support it. Call the method again to continue the watch.
+    /// errors if a node rejects the watch. Call the method again to continue the watch.
     pub async fn next(&mut self) -> Result<Option<Change>, ClientError> {
         poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await.transpose()
     }

@@ -55,7 +55,7 @@ pub const POLL_SPACING: Duration = Duration::from_millis(200);
 /// Maximum size of an outgoing gossip datagram, after encryption. This size avoids fragmentation on common networks.
 /// Among them, WireGuard has the smallest MTU, 1420 bytes, of which the IPv6 and UDP headers take 48.
 pub const GOSSIP_DATAGRAM_SENT_MAX: usize = 1_372;
-/// Maximum size of an incoming gossip datagram. Earlier releases send larger datagrams than this release does.
+/// Maximum size of an incoming gossip datagram.
 pub const GOSSIP_DATAGRAM_MAX: usize = 1_400;
 /// Maximum overhead of encrypting a gossip datagram.
 pub const GOSSIP_SEAL_MAX: usize = 64;

@@ -49,7 +49,7 @@ pub(crate) async fn serve(
                 if core.view().is_atomic(&namespace) =>
             {
                 Err(ServeError::Invalid(format!(
-                    "namespace {namespace} is atomic; repeat the backup with a program of this release"
+                    "namespace {namespace} is atomic; repeat the backup, so that it reads a snapshot"
                 )))
             }
             BackupRequest::Page(page) => records::page(&core.coordinator, page, scope).await,

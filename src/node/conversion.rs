@@ -4,8 +4,8 @@
 //! conversion to atomic takes time and cannot be undone. Its siblings are therefore counted twice: briefly when it is
 //! requested, and completely before its last stage, while no new ones can arise.
 //!
-//! A conversion is also rejected while there are keys with the reserved prefix. Earlier releases accepted such keys,
-//! and an atomic namespace would take them for its own records.
+//! A conversion is also rejected while there are keys with the reserved prefix. A store may hold such keys from before the
+//! prefix was reserved, and an atomic namespace would take them for its own records.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -10,7 +10,7 @@ use dynamomini_placement::view::{Atomicity, ClusterView};
 use dynamomini_replica::in_flight::WorkGuard;
 use dynamomini_replica::stats::RequestOutcome;
 use dynamomini_transport::trust::Verdict;
-use dynamomini_transport::{FIRST_PROTOCOL, Identity, Incoming, Peer};
+use dynamomini_transport::{Identity, Incoming, Peer};
 use dynamomini_wire::backup::BackupRequest;
 use dynamomini_wire::properties::{AwaitedBy, RequestKind};
 use dynamomini_wire::rpc::{Reply, Request, Traced};
@@ -83,12 +83,6 @@ impl<'a> Caller<'a> {
     /// Checks whether the caller is a client of another listener, such as Redis. Such a client has no QUIC connection.
     pub(super) fn is_local(&self) -> bool {
         self.peer.is_none()
-    }
-
-    /// Checks whether the client, after retrying a write, waits for the retry's result before it reports success.
-    /// Clients on protocol version 1 do not wait.
-    pub(super) fn resolves_duplicates(&self) -> bool {
-        self.peer.is_none_or(|peer| peer.protocol() > FIRST_PROTOCOL)
     }
 
     /// Returns the deadline for this node's own work. It is slightly earlier than the caller's deadline. This leaves

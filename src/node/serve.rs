@@ -47,7 +47,7 @@ use crate::core::Core;
 use crate::examine::ExplainGuard;
 use crate::rate_limit::{Receipt, Usage};
 use crate::request::{Caller, RequestTracker};
-use crate::{abbreviation, backup, catalog, conversion, examine, merge, rights, status, tasks, watch};
+use crate::{abbreviation, backup, catalog, conversion, examine, merge, rights, status, tasks};
 
 /// The size up to which a reply is not charged to the node's memory.
 const UNRESERVED_REPLY_MAX: usize = 32 * 1024;
@@ -239,8 +239,8 @@ impl Serve {
         let atomic = |namespace: &Namespace| Some(&self.0.atomic).filter(|atomic| atomic.serves(&view, namespace));
         match request {
             Normalized::Write(ClientWrite { put, mode, age }) => {
-                let resolves_duplicates = caller.resolves_duplicates();
-                let put = ClientPut { request: put, mode, is_forwarded: sender.is_some(), age, resolves_duplicates };
+                let put =
+                    ClientPut { request: put, mode, is_forwarded: sender.is_some(), age, resolves_duplicates: true };
                 match atomic(&put.request.namespace) {
                     Some(atomic) => atomic.put(put, scope, timed(Stage::PutQuorum, reply_with(Reply::Put, respond))),
                     None if view.awaits_sibling_count(&put.request.namespace) && conversion::may_add_sibling(&put) => {
@@ -496,7 +496,7 @@ impl Serve {
                 Box::pin(find_duplicates(&core.coordinator, request, scope)).await.map(Reply::Duplicates)
             }
             Request::Relay(relay) => Box::pin(pass_on(&core.coordinator, relay, scope)).await.map(Reply::Relayed),
-            Request::View => Ok(Reply::View(watch::view_for(caller.peer, core.view()).info().clone())),
+            Request::View => Ok(Reply::View(core.view().info().clone())),
             Request::Watch { digest: known } => match caller.peer {
                 Some(peer) => Box::pin(core.watchers.watch(&core.base, peer, known, scope.deadline)).await,
                 None => Err(ServeError::Invalid("watching the cluster view requires a QUIC connection".to_owned())),
@@ -515,7 +515,7 @@ impl Serve {
             }
             Request::Fence(ballot) => Box::pin(core.replica.fence(ballot)).await.map(Reply::Fenced),
             Request::OpenPromises => Box::pin(core.replica.open_promises()).await.map(Reply::Fenced),
-            Request::Reserve | Request::Release | Request::Reap => {
+            Request::Reserve | Request::Release | Request::Reap | Request::Replace | Request::IsProgressing => {
                 Err(ServeError::Invalid("this request is no longer supported".to_owned()))
             }
             Request::FetchPage(page) => Box::pin(self.page(page, scope.deadline)).await,
@@ -544,7 +544,6 @@ impl Serve {
             Request::PartitionRoots(namespace, partitions) => {
                 dynamomini_atomic::serve_roots(core, &namespace, &partitions)
             }
-            Request::IsProgressing(bundle) => Ok(Reply::IsProgressing(core.atomic.is_progressing(&bundle))),
             Request::Owner(query) => Box::pin(core.atomic.serve_query(query)).await.map(Reply::Owner),
             Request::IsFull => Ok(Reply::IsFull(core.replica.is_full())),
             Request::OpenStoreReserve(name) => Box::pin(core.open_reserve(&name)).await.map(Reply::StoreReserve),

@@ -1,40 +1,16 @@
 //! Long polls through which clients learn of changes to the cluster view. The view does not include which nodes are up.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use dynamomini_handles::NodeHandles;
-use dynamomini_placement::view::ClusterView;
 use dynamomini_transport::{ConnectionNumber, Peer};
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::rpc::Reply;
-use dynamomini_wire::{fields, relay};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::limits;
-
-/// Returns the form of a view that the caller's release can decode.
-pub(crate) fn view_for(caller: Option<&Peer>, view: Arc<ClusterView>) -> Arc<ClusterView> {
-    match caller.map(Peer::protocol) {
-        Some(..relay::PROTOCOL) => view.without_sites(),
-        Some(..fields::PROTOCOL) => view.without_anchors(),
-        _ => view,
-    }
-}
-
-/// Waits until the caller's form of the view has a digest other than `known`.
-async fn changed_view(base: &NodeHandles, caller: &Peer, known: u64) -> Arc<ClusterView> {
-    let mut view = base.view();
-    loop {
-        let visible = view_for(Some(caller), view.clone());
-        if visible.digest() != known {
-            return visible;
-        }
-        view = base.views.wait_for_change(view.digest()).await;
-    }
-}
 
 /// The long polls that are currently waiting. Their total number is limited, and each waiting poll occupies one *slot*.
 /// A connection can occupy only one slot, so that a single client cannot take all of them.
@@ -77,7 +53,7 @@ impl Watchers {
             () = base.env.stopped() => Ok(Reply::Unchanged),
             () = peer.closed() => Ok(Reply::Unchanged),
             () = slot.replaced.cancelled() => Ok(Reply::Unchanged),
-            view = changed_view(base, peer, known) => Ok(Reply::View(view.info().clone())),
+            view = base.views.wait_for_change(known) => Ok(Reply::View(view.info().clone())),
             () = sleep_until(deadline.min(Instant::now() + limits::WATCH_MAX)) => Ok(Reply::Unchanged),
         }
     }

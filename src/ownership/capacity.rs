@@ -108,7 +108,7 @@ async fn sample(base: &NodeHandles, samples: &mut Vec<NamespaceSample>) -> Resul
     Ok(())
 }
 
-/// Returns the measurements of the members and of a node that is about to join. Nodes that are down, too slow or too old
+/// Returns the measurements of the members and of a node that is about to join. Nodes that are down or too slow
 /// are left out. At least half of the time until `deadline` remains for the caller.
 pub(super) async fn collect(base: &NodeHandles, newcomer: Option<&NodeName>, deadline: Instant) -> Vec<NodeCapacity> {
     let timeout = REQUEST_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);

@@ -2,8 +2,7 @@
 //!
 //! The versions of the layout and the catalog only increase, so a node adopts a peer's layout or catalog whenever it is
 //! newer than the local one. A node does not adopt a peer's layout until it also has that peer's catalog. The layout
-//! and the catalog are each sent only if the receiver lacks them. If the peer runs an older release that does not
-//! support the catalog, only the layout is exchanged.
+//! and the catalog are each sent only if the receiver lacks them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -67,7 +67,8 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
             LeaseReply::NoMajority => {}
         }
         if ownership.state().handover == Handover::Denied {
-            // The marks are permanent.
+            // The members never remove the mark that denies the lease, so further requests are pointless. The state
+            // changes only if this node becomes a member again.
             wait_idle(rebalancer.views.wait_until(|_| ownership.state().handover != Handover::Denied)).await;
         }
         pause(RENEWAL_INTERVAL).await;

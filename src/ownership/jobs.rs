@@ -16,7 +16,7 @@ pub async fn restrict(rebalancer: &Rebalancer) {
     rebalancer.update_handover(rebalancer.view().layout());
     second_cluster::record_founding(rebalancer).await;
     if may_have_lost_catalog(rebalancer) {
-        // The directory of an earlier release lacks the file too. If the store cannot be read, the startup check decides.
+        // A directory in an older format lacks the file too. If the store cannot be read, the startup check decides.
         let is_intact = looks_intact(rebalancer).await;
         track("read the store's checkpoint", "", &is_intact);
         rebalancer.peers.set_catalog_lost(!matches!(is_intact, Ok(true)));

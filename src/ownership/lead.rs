@@ -246,7 +246,7 @@ async fn check_conversions(
             Err(error) => {
                 let reason = format!("failed to count the siblings in namespace {namespace}: {error}");
                 tracing::info!(reason, "ownership change is stalled; will retry");
-                // Released clients cannot decode another kind of obstacle.
+                // A client of 0.5.0 cannot decode another kind of obstacle.
                 rebalancer.ownership.set_obstacles(vec![Obstacle::NoMajority(reason)]);
                 return None;
             }

@@ -29,7 +29,7 @@ pub(super) async fn recover(rebalancer: Arc<Rebalancer>) {
         gate.wait_until(|gate| !matches!(gate.phase(), RecoveryPhase::Checking | RecoveryPhase::AwaitingMembers)),
     )
     .await;
-    // Otherwise this is the node's first start, or an earlier release has left an intact directory.
+    // Otherwise this is the node's first start, or its directory is intact although it lacks the file.
     if rebalancer.peers.is_catalog_lost() {
         fetch_catalog(&rebalancer).await;
         rebalancer.peers.set_catalog_lost(false);

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// A cluster's choice of the namespace for Redis database 0. The setting `redis.databases` takes precedence over it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum RedisMapping {
-    /// Database 0 is `default`, so both protocols share their keys. Every cluster up to release 0.5.0 has this mapping.
+    /// Database 0 is `default`, so both protocols share their keys. A cluster whose stored data names no mapping has this one.
     #[default]
     Shared,
     /// Database 0 is `redis-db0`.

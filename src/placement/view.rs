@@ -4,7 +4,7 @@
 //! ownership only, not liveness.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::keyspace::Keyspace;
@@ -94,10 +94,6 @@ pub struct ClusterView {
     local_site: Option<Site>,
     /// The members outside `local_site`, with their sites.
     remote: BTreeMap<NodeId, Site>,
-    /// The cached result of [`ClusterView::without_sites`], or `None` inside if that is this view itself.
-    without_sites: OnceLock<Option<Arc<Self>>>,
-    /// The same for [`ClusterView::without_anchors`].
-    without_anchors: OnceLock<Option<Arc<Self>>>,
     digest: u64,
 }
 
@@ -203,12 +199,10 @@ impl ClusterView {
         let local_site = members.get(&ClusterHash::node_id(&info.node)).map(|member| member.zone.site());
         let sites = members.iter().map(|(node, member)| (*node, member.zone.site()));
         Ok(Self {
-            // Clients compare their digest with that of a node, so all releases must hash the same counts.
+            // Clients compare their digest with that of a node, and 0.5.0 hashes the configured counts.
             digest: digest(&hash, &info, &members, &policies(Ring::target_replicas)),
             keyspaces: namespaces.keys().map(|name| (name.clone(), catalog.keyspace(name))).collect(),
             remote: sites.filter(|(_, site)| local_site.as_ref().is_some_and(|local| local != site)).collect(),
-            without_sites: OnceLock::new(),
-            without_anchors: OnceLock::new(),
             local_site,
             info,
             catalog,
@@ -239,33 +233,6 @@ impl ClusterView {
     #[doc(hidden)]
     pub fn is_remote(&self, node: NodeId) -> bool {
         self.remote.contains_key(&node)
-    }
-
-    /// Returns the view to send to a client or node whose release has no sites. The receiver computes other owners than
-    /// the real ones, so some of its requests are forwarded.
-    #[doc(hidden)]
-    pub fn without_sites(self: &Arc<Self>) -> Arc<Self> {
-        let translate = || {
-            let mut info = self.info.clone();
-            info.layout.placements_mut().for_each(Placement::remove_sites);
-            info.members.iter_mut().for_each(|member| member.zone = member.zone.flattened());
-            let levels = info.namespaces.iter_mut().flat_map(|(_, policy)| [&mut policy.r, &mut policy.w]);
-            levels.filter(|level| level.is_per_site()).for_each(|level| *level = Consistency::Quorum);
-            (info != self.info).then(|| Arc::new(Self::new(info).expect("removing sites keeps a description valid")))
-        };
-        self.without_sites.get_or_init(translate).as_ref().unwrap_or(self).clone()
-    }
-
-    /// Returns the view to send to a client whose release has no atomic namespaces. As with [`Self::without_sites`],
-    /// some of its requests are forwarded.
-    #[doc(hidden)]
-    pub fn without_anchors(self: &Arc<Self>) -> Arc<Self> {
-        let translate = || {
-            let mut info = self.info.clone();
-            info.layout.placements_mut().for_each(Placement::remove_anchors);
-            (info != self.info).then(|| Arc::new(Self::new(info).expect("removing anchors keeps a description valid")))
-        };
-        self.without_anchors.get_or_init(translate).as_ref().unwrap_or(self).clone()
     }
 
     /// Returns the way in which requests to a namespace are served.
@@ -375,15 +342,6 @@ impl ClusterView {
     /// Iterates over the distinct replication factors in use.
     pub fn all_copies(&self) -> impl Iterator<Item = Copies> {
         self.all_copies.iter().copied()
-    }
-
-    /// Iterates over the namespaces whose configured replication factor is overridden by the layout. Yields the name,
-    /// the configured factor and the layout's factor.
-    pub fn overruled(&self) -> impl Iterator<Item = (&Namespace, u8, u8)> {
-        self.info.namespaces.iter().filter_map(|(name, policy)| {
-            let next = self.layout().copies(name, policy.n).next;
-            (next != policy.n).then_some((name, policy.n, next))
-        })
     }
 
     /// Checks that a change is compatible with the configured namespaces.
@@ -686,9 +644,6 @@ mod tests {
         assert_eq!(sides(Stage::Reading), ((5, 3), (2, 2), [5, 2]));
         let view = copying(6, 2, 5, Some(Stage::Copying));
         assert!(view.ring(Copies::settled(2)).is_none(), "no namespace has this factor");
-        // The node's configuration has N = 3.
-        assert_eq!(view.overruled().collect::<Vec<_>>(), [(&namespace, 3, 5)]);
-        assert_eq!(copying(6, 3, 3, None).overruled().count(), 0);
     }
 
     #[test]

@@ -131,7 +131,7 @@ pub(crate) struct ConnectionParts {
 impl Connection {
     pub(crate) fn new(parts: ConnectionParts) -> Self {
         let Established { quic, peer, started, is_prompt, .. } = &*parts.established;
-        let calibrations = if peer.is_timed() && !is_prompt { CALIBRATIONS } else { 0 };
+        let calibrations = if *is_prompt { 0 } else { CALIBRATIONS };
 
         let registry_entry = parts.counters.registry.register(Direction::Out, peer.identity());
         let shared = Arc::new(ConnectionShared {
@@ -511,7 +511,7 @@ impl Connection {
     }
 
     /// Returns whether any reply has been received on this connection.
-    pub fn has_answered(&self) -> bool {
+    pub(crate) fn has_answered(&self) -> bool {
         self.0.shared.answered.load(Ordering::Relaxed)
     }
 

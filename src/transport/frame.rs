@@ -5,7 +5,7 @@
 //! - Request: ID (u64), milliseconds remaining until the deadline (u32), body.
 //! - Reply: ID (u64), status (u8), body.
 //!
-//! From protocol version 2 on, the upper 32 bits of an ID hold the time at which the request was sent (see `transit`).
+//! The upper 32 bits of an ID hold the time at which the request was sent, or zero (see `transit`).
 //!
 //! The side that opens a stream begins by writing one byte, which identifies the stream as a lane or a bulk stream. A
 //! lane carries many frames. A bulk stream carries a single frame, typically one that is too large for a lane. The body

@@ -12,11 +12,9 @@ use dynamomini_model::types::{Invalid, Namespace};
 use crate::limits;
 
 /// Prefix of a grant URI in a certificate.
-pub const GRANT_URI: &str = "dynamomini://grant/";
+pub(crate) const GRANT_URI: &str = "dynamomini://grant/";
 /// Prefix of the URI of an *extended* grant. A grant is extended if it has a permission outside [`Permissions::ALL`].
-/// The separate URI scheme lets nodes of the older release b06a88b accept a certificate that has such grants. That
-/// release rejects a certificate with an unknown permission under [`GRANT_URI`], but ignores URIs with another scheme.
-pub const EXTENDED_GRANT_URI: &str = "dynamomini-v2://grant/";
+pub(crate) const EXTENDED_GRANT_URI: &str = "dynamomini-v2://grant/";
 
 /// Returns the bit that represents a permission in [`Permissions`].
 fn bit(permission: Permission) -> u8 {
@@ -99,7 +97,7 @@ impl Grant {
         self.permissions != self.permissions.basic()
     }
 
-    /// Returns a copy of an extended grant with only the permissions that older releases understand. Returns `None` if
+    /// Returns a copy of an extended grant with only the permissions of [`Permissions::ALL`]. Returns `None` if
     /// the grant is not extended, or if no permission would remain.
     fn fallback(&self) -> Option<Self> {
         let permissions = self.permissions.basic();
@@ -161,21 +159,20 @@ impl Grants {
         Ok(Self(grants))
     }
 
-    /// Creates the set from the grants in a certificate. Drops the fallback grants that [`Self::uris`] adds for older
-    /// nodes.
+    /// Creates the set from the grants in a certificate. Certificates that were issued by 0.5.0 or earlier follow each
+    /// extended grant with a redundant fallback grant, which is dropped.
     ///
     /// # Errors
     /// Fails in the same case as [`Self::new`].
-    pub fn from_certificate(mut grants: Vec<Grant>) -> Result<Self, Invalid> {
+    pub(crate) fn from_certificate(mut grants: Vec<Grant>) -> Result<Self, Invalid> {
         let fallbacks: Vec<Grant> = grants.iter().filter_map(Grant::fallback).collect();
         grants.retain(|grant| !fallbacks.contains(grant));
         Self::new(grants)
     }
 
-    /// Returns the grant URIs to put in a certificate. Each extended grant is followed by a fallback grant, which holds
-    /// only the permissions that older nodes understand.
+    /// Returns the grant URIs to put in a certificate.
     pub fn uris(&self) -> impl Iterator<Item = String> {
-        self.0.iter().flat_map(|grant| [Some(grant.clone()), grant.fallback()]).flatten().map(|grant| grant.to_string())
+        self.0.iter().map(Grant::to_string)
     }
 
     /// Returns whether there are no grants, in which case every request is denied.
@@ -293,12 +290,12 @@ mod tests {
     }
 
     #[test]
-    fn extended_grants_have_a_fallback_for_older_nodes() {
-        let extended = grants(&["dynamomini-v2://grant/app/*+script/a", "dynamomini-v2://grant/*/script/"]);
-        let uris: Vec<String> = extended.uris().collect();
-        let seen_by_older_nodes: Vec<_> = uris.iter().filter(|uri| uri.starts_with("dynamomini://")).collect();
-        assert_eq!(seen_by_older_nodes, ["dynamomini://grant/app/*/a"]);
-        assert_eq!(Grants::from_certificate(uris.iter().map(|uri| uri.parse().unwrap()).collect()).unwrap(), extended);
+    fn fallback_grants_are_read_but_not_written() {
+        let uris = ["dynamomini-v2://grant/app/*+script/a", "dynamomini-v2://grant/*/script/"];
+        let issued = [uris[0], "dynamomini://grant/app/*/a", uris[1]];
+        let read = Grants::from_certificate(issued.iter().map(|uri| uri.parse().unwrap()).collect()).unwrap();
+        assert_eq!(read, grants(&uris));
+        assert_eq!(read.uris().collect::<Vec<_>>(), uris);
     }
 
     #[test]

@@ -94,9 +94,8 @@ pub use tls::{TlsError, TlsFiles, TlsMaterial};
 pub use self::{
     chain::ChainLink,
     connection::Connection,
-    connection_registry::PeerConnectionStats,
     counters::NetCounters,
-    credential::{Credential, CredentialError, RecordSigner, VerifiedCredential},
+    credential::{Credential, RecordSigner, VerifiedCredential},
     datagram::{Datagrams, Udp},
     endpoint::{BindConfig, Endpoint, Expect, Socket},
     error::NetError,

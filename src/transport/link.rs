@@ -26,7 +26,6 @@ use crate::duplex::Offer;
 use crate::endpoint::{Endpoint, Expect};
 use crate::error::NetError;
 use crate::loss::PathReport;
-use crate::tls::FIRST_PROTOCOL;
 
 const LOG_TARGET: &str = "dynamomini::net::link";
 
@@ -198,7 +197,7 @@ impl Link {
         deadline: Instant,
         encode: impl FnOnce(&mut BytesMut),
     ) -> Result<Bytes, NetError> {
-        self.request_with_protocol(FIRST_PROTOCOL, deadline, encode).await
+        self.connection(deadline).await?.request_until(deadline, encode).await
     }
 
     /// Like [`Link::request_until`], for a request that needs at least the given protocol version. If the peer supports

@@ -10,7 +10,6 @@ use crate::duplication::Allowances;
 use crate::identity::{Certificate, Identity, IdentityError, KeyHash};
 use crate::loss::{LossMonitor, PathReport};
 use crate::release::Release;
-use crate::tls::FIRST_PROTOCOL;
 use crate::trust::{Distrust, Verdict};
 use crate::{error, identity, tls};
 
@@ -112,11 +111,6 @@ impl Peer {
     /// Returns the connection's identifier within this process.
     pub fn number(&self) -> ConnectionNumber {
         ConnectionNumber(self.quic.stable_id())
-    }
-
-    /// Returns whether request IDs on this connection carry their send time, which is the case from protocol 2 on.
-    pub(super) fn is_timed(&self) -> bool {
-        self.protocol() > FIRST_PROTOCOL
     }
 
     /// Returns whether the peer is a node and both sides send requests on this connection.

@@ -231,7 +231,7 @@ impl<H: Handler> Serving<H> {
     }
 
     fn incoming(&self, head: RequestHead, arrived: Instant, body: Bytes) -> Incoming {
-        let transit_delay = if self.peer.is_timed() { self.transit.delay(head.id, arrived) } else { Duration::ZERO };
+        let transit_delay = self.transit.delay(head.id, arrived);
         let wait = Duration::from_millis(head.deadline_ms.into()).min(limits::DEADLINE_MAX);
         Incoming { peer: self.peer.clone(), arrived, transit_delay, deadline: arrived + wait, body, id: head.id }
     }

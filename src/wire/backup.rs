@@ -22,19 +22,19 @@ pub enum BackupRequest {
     Read(ReadRequest),
     /// Merge records into the cluster.
     Merge(MergeRequest),
-    /// Protocol 4: start a snapshot of an atomic namespace.
+    /// Start a snapshot of an atomic namespace.
     StartSnapshot(Namespace),
-    /// Protocol 4: like `Page`, in the snapshot with this number. Deleted keys are left out.
+    /// Like `Page`, in the snapshot with this number. Deleted keys are left out.
     SnapshotPage(u64, RecordsPageRequest),
-    /// Protocol 4: like `Read`, in the snapshot with this number.
+    /// Like `Read`, in the snapshot with this number.
     SnapshotRead(u64, ReadRequest),
-    /// Protocol 4: end the snapshot with this number.
+    /// End the snapshot with this number.
     EndSnapshot(Namespace, u64),
-    /// Protocol 5: acquire a lease for a restore or an import into an atomic namespace.
+    /// Acquire a lease for a restore or an import into an atomic namespace.
     AcquireLease(Namespace),
-    /// Protocol 5: take a step under the lease with this number.
+    /// Take a step under the lease with this number.
     Load(Namespace, u64, LoadStep),
-    /// Protocol 5: delete one page of the data that the restore with this lease replaces, from the cursor on.
+    /// Delete one page of the data that the restore with this lease replaces, from the cursor on.
     Clear(Namespace, u64, Option<ScanCursor>),
 }
 
@@ -73,7 +73,6 @@ pub struct MergeRequest {
     pub w: Option<Consistency>,
     /// Whether the backup was taken from this cluster. If so, versions that the cluster has since deleted and
     /// garbage-collected are skipped.
-    #[serde(rename = "returns")]
     pub is_same_cluster: bool,
 }
 
@@ -95,7 +94,6 @@ pub enum BackupReply {
     /// All records were merged, except for those that were skipped.
     Merged {
         /// The number of records whose values were not restored, because the cluster has deleted them.
-        #[serde(rename = "left_out")]
         skipped: u32,
     },
     /// The number of the snapshot that has started or ended.

@@ -20,7 +20,6 @@ use crate::data::{KeyRead, ScanCursor};
 pub struct Watermark {
     pub epoch: Epoch,
     /// The node's restart counter, as stored in the high bits of dot counters.
-    #[serde(rename = "start")]
     pub restarts: u64,
     /// The timestamp on the node's clock.
     pub stamp: Stamp,
@@ -48,15 +47,12 @@ pub struct NodeCursor {
     pub node: NodeId,
     /// The watch has delivered every write that the node coordinated up to this watermark, or a later write that
     /// replaced it. `None` until the node has reported a watermark.
-    #[serde(rename = "reach")]
     pub watermark: Option<Watermark>,
     /// The offset in the node's journal at which the watch continues. The offset becomes unusable once the node has
     /// discarded that part of its journal.
-    #[serde(rename = "place")]
     pub offset: JournalOffset,
     /// Whether the node must scan its stored records before the watch can continue in the journal. This is set when the
     /// journal no longer contains all changes since the watch's position.
-    #[serde(rename = "unread")]
     pub needs_scan: bool,
 }
 
@@ -134,10 +130,8 @@ pub struct ChangesRequest {
     /// The prefix that keys must have.
     pub prefix: Blob,
     /// The caller's position. With `None`, the node returns the cursor at which a new watch starts.
-    #[serde(rename = "known")]
     pub position: Option<WatchPosition>,
     /// The state of the node's record scan, if one is in progress.
-    #[serde(rename = "reading")]
     pub record_scan: Option<RecordScan>,
     /// Whether to omit values.
     pub keys_only: bool,
@@ -148,7 +142,6 @@ pub struct ChangesRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordScan {
     /// The node's cursor once the scan is complete.
-    #[serde(rename = "then")]
     pub final_cursor: NodeCursor,
     /// The position at which the scan continues.
     pub cursor: ScanCursor,
@@ -158,10 +151,8 @@ pub struct RecordScan {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Continuation {
     /// Continue in the journal after this cursor.
-    #[serde(rename = "Told")]
     Journal(NodeCursor),
     /// Continue the record scan.
-    #[serde(rename = "Read")]
     Scan(RecordScan),
 }
 
@@ -171,7 +162,6 @@ pub struct ChangesReply {
     /// The changed keys with their current state. A deleted key has no siblings.
     pub items: Vec<(Blob, KeyRead)>,
     /// The point at which the next request continues.
-    #[serde(rename = "onward")]
     pub continuation: Continuation,
     /// Whether the caller may miss deletes, because tombstones that were written after the caller's position may
     /// already have been garbage-collected.

@@ -1,5 +1,4 @@
-//! The messages of per-key consensus (see `docs/design/consensus.md`). All need protocol 3, and their
-//! [optional fields](crate::fields) need protocol 4.
+//! The messages of per-key consensus (see `docs/design/consensus.md`).
 
 use dynamomini_model::types::{Condition, Namespace};
 use dynamomini_model::version::{Ballot, RequestId};
@@ -11,9 +10,6 @@ use crate::command::Watch;
 use crate::data::KeyContext;
 use crate::error::ServeError;
 use crate::replica::StorageKeyRef;
-
-/// The first protocol version that has consensus.
-pub const PROTOCOL: u8 = 3;
 
 /// Phase 1: asks an owner to promise a ballot.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -242,8 +238,8 @@ pub struct Write {
     /// Whether the request may have been sent more than once, in which case another attempt may also be applied.
     pub retry: bool,
     /// Whether the client, after sending a retry, waits for the result of that retry. Such a client ignores a late
-    /// success response to its first attempt. This is false for clients of protocol 1, which report success as soon as
-    /// any attempt succeeds.
+    /// success response to its first attempt. This is false for a write that another node has forwarded, and for
+    /// a node's own writes.
     pub resolves_duplicates: bool,
     /// The value; `None` deletes the key.
     pub value: Option<Blob>,
@@ -253,7 +249,7 @@ pub struct Write {
     pub condition: Option<Condition>,
     /// The causal context from the writer's earlier read.
     pub context: KeyContext,
-    /// Ignored. Release 0.5.0 sets this for Redis clients, and postcard needs the field in its position.
+    /// Ignored, and always sent as false. 0.5.0 needs the field in its position.
     pub sees_newest_only: bool,
 }
 
@@ -290,7 +286,7 @@ pub enum Applied {
     },
     /// The command's reply.
     Replied(Blob),
-    /// Protocol 4: the result of [forwarded](Forwarded) commands.
+    /// The result of [forwarded](Forwarded) commands.
     Replies {
         /// The outcome of each command that has run, in order. The first command always runs.
         replies: Vec<Result<Blob, ServeError>>,

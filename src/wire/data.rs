@@ -105,7 +105,6 @@ pub struct KeyContext {
     /// [`limits::SUPERSEDED_MAX`]. A retried write may have been coordinated twice. It then exists as two versions with
     /// different dots, and `context` may cover only one of them. A write that lists the request ID replaces both
     /// versions, on whichever replicas they are stored.
-    #[serde(rename = "wrote")]
     pub request_ids: Vec<RequestId>,
 }
 

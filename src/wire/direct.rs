@@ -16,7 +16,7 @@ pub struct DirectGet {
     pub key: Blob,
     /// The layout version from which the client computed the owners. A node with another version rejects the request.
     pub layout: u64,
-    /// Asks the owner to confirm its record, which an owner of this release always does.
+    /// Asks the owner to confirm its record. Only 0.5.0 needs this, because an owner always confirms.
     pub strict: bool,
     /// Whether this is the nearest owner, which returns the value whatever its size.
     pub is_primary: bool,

@@ -23,7 +23,7 @@ pub enum GcRequest {
         token: u64,
         step: GcStep,
     },
-    /// Protocol 5: report whether `member` may be recorded as out of date. This request is not part of a round.
+    /// Report whether `member` may be recorded as out of date. This request is not part of a round.
     Absence {
         /// The digest of the caller's cluster view, which must match the responder's.
         view: u64,
@@ -41,7 +41,6 @@ pub enum GcStep {
     Drain,
     /// Finish all work that is in flight, flush the store, and propose a horizon for each of these trees. A horizon
     /// is a time: records that were deleted or expired before it may be removed.
-    #[serde(rename = "Confirm")]
     Propose(Vec<TreeId>),
     /// Store the members' checkpoints, so that a store that is later rolled back can be detected.
     Commit(Vec<(NodeId, Checkpoint)>),
@@ -49,7 +48,6 @@ pub enum GcStep {
     Purge {
         tree: TreeId,
         /// The agreed horizon, in milliseconds since the Unix epoch.
-        #[serde(rename = "watermark")]
         horizon: u64,
     },
 }
@@ -68,11 +66,9 @@ pub enum GcReply {
     /// The trees for which [`GcStep::Sync`] succeeded.
     Synced(Vec<TreeId>),
     /// The response to [`GcStep::Propose`].
-    #[serde(rename = "Confirmed")]
     Proposed {
         /// One horizon for each requested tree, in request order. A horizon of zero means that no record may be
         /// removed.
-        #[serde(rename = "watermarks")]
         horizons: Vec<u64>,
         /// The durable checkpoint of the member's store.
         checkpoint: Checkpoint,

@@ -9,20 +9,15 @@ use dynamomini_placement::catalog::Catalog;
 use dynamomini_placement::layout::{Ballot, Change, ChangeError, Layout, Obstacle, Prepared, Report, VoteRejection};
 use serde::{Deserialize, Serialize};
 
-/// The first protocol version with capacity checks.
-pub const CAPACITY_PROTOCOL: u8 = 5;
-
 /// A request concerning the layout.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum LayoutRequest {
     /// Any caller: return the node's layout, and the conditions that the ownership change in progress is waiting for.
     Show,
     /// Nodes only: announce a decided layout to a node whose release predates the catalog. The reply is a `Report`.
-    #[serde(rename = "Tell")]
     Announce(Box<Layout>),
     /// Nodes only: start rejecting requests from coordinators whose layout is older than this version. Reply with a
     /// report once all work that began under an older layout has finished.
-    #[serde(rename = "Confirm")]
     Enforce(u64),
     /// Voters only: Paxos phase 1, which requests a promise for a ballot on this layout version.
     Prepare { version: u64, ballot: Ballot },
@@ -34,26 +29,21 @@ pub enum LayoutRequest {
     },
     /// Administrators only: change the layout.
     Change(ChangeRequest),
-    /// Protocol 3, nodes only: adopt the layout and the catalog in this update if they are newer than the receiver's.
+    /// Nodes only: adopt the layout and the catalog in this update if they are newer than the receiver's.
     /// If the receiver has a newer layout or catalog than the sender, the reply carries it.
     Sync(Update),
-    /// Protocol 3, voters only: like [`LayoutRequest::Accept`], for a layout that comes with a new catalog.
+    /// Voters only: like [`LayoutRequest::Accept`], for a layout that comes with a new catalog.
     AcceptWithCatalog { ballot: Ballot, layout: Box<Layout>, catalog: Arc<Catalog> },
-    /// Protocol 5, nodes only: fetch the partitions that the receiver shares with the `absent` members in the next
+    /// Nodes only: fetch the partitions that the receiver shares with the `absent` members in the next
     /// placement, and that those members gain in this layout version. The request is repeated until the copy is
     /// complete.
     CopyFor { version: u64, absent: Vec<NodeId> },
-    /// Protocol 5, nodes only: measure the receiver's data and limits.
+    /// Nodes only: measure the receiver's data and limits.
     Capacity,
-    /// Protocol 5, administrators only: collect those measurements from the members and from a node that is about to join.
+    /// Administrators only: collect those measurements from the members and from a node that is about to join.
     Capacities { newcomer: Option<NodeName> },
-    /// Protocol 5, nodes only: report to `doctor` that the sender has put off its automatic join. The reply is a `Report`.
+    /// Nodes only: report to `doctor` that the sender has put off its automatic join. The reply is a `Report`.
     JoinHeld { node: NodeName, reason: String },
-}
-
-impl LayoutRequest {
-    /// The first protocol version that has [`Self::CopyFor`].
-    pub const COPY_FOR_PROTOCOL: u8 = 5;
 }
 
 /// The versions of a node's layout and catalog.
@@ -84,7 +74,6 @@ pub struct Update {
 pub struct ChangeRequest {
     pub change: Change,
     /// The safety checks to override.
-    #[serde(rename = "despite")]
     pub safety_override: SafetyOverride,
 }
 
@@ -114,17 +103,14 @@ pub enum LayoutReply {
     /// The voter accepted the proposal.
     Accepted,
     /// The voter rejected the prepare or the proposal.
-    #[serde(rename = "Refused")]
     Rejected(VoteRejection),
     /// The layout that was decided for the requested change.
     Changed(Box<Layout>),
     /// The reason why the change is not possible.
     Impossible(ChangeError),
-    /// Protocol 3: the reply to [`LayoutRequest::Sync`].
+    /// The reply to [`LayoutRequest::Sync`].
     Synced { update: Update, report: Report },
-    /// Protocol 3: the Paxos promise of a voter that has adopted or accepted a catalog. An older release cannot decode
-    /// this variant, which is deliberate. If a proposer that runs an older release could use this promise, it might
-    /// commit a layout without the catalog that belongs to that layout.
+    /// The Paxos promise of a voter that has adopted or accepted a catalog.
     PreparedWithCatalog {
         prepared: Prepared,
         /// The catalog that came with the accepted layout.
@@ -132,9 +118,9 @@ pub enum LayoutReply {
         /// The version of the catalog that the voter has adopted.
         adopted: u64,
     },
-    /// Protocol 5: the reply to [`LayoutRequest::CopyFor`].
+    /// The reply to [`LayoutRequest::CopyFor`].
     CopiedFor { is_complete: bool },
-    /// Protocol 5: the measurements of the nodes that responded.
+    /// The measurements of the nodes that responded.
     Capacities(Vec<NodeCapacity>),
 }
 

@@ -1,7 +1,7 @@
 //! The messages that nodes and clients exchange, and their encoding.
 //!
 //! Start with [`rpc`], which lists every request and reply. The other modules define the payloads of one subsystem each
-//! and do not import `rpc`. [`normalize`] maps the request variants of all protocol versions to one form.
+//! and do not import `rpc`. [`normalize`] maps the variants of each operation to one form.
 
 pub mod atomic;
 pub mod backup;

@@ -1,7 +1,7 @@
-//! Maps the request variants of all protocol versions to one form per operation.
+//! Maps requests to one form per operation.
 //!
-//! Each protocol version added variants for client writes, replica writes and replica reads, and nodes must still
-//! decode the older ones. Handlers only see the forms defined here.
+//! Client writes, replica writes and replica reads each have several variants on the wire. Handlers only see the forms
+//! defined here.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use crate::layout::LayoutRequest;
 use crate::replica::{ReplicaWrite, StorageKeyRef};
 use crate::rpc::Request;
 
-/// A request without the differences between protocol versions.
+/// A request without the differences between the variants of one operation.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Normalized {
     /// `Put`, `Set`, `Until` or `Retry`.
     Write(ClientWrite),
-    /// `Apply`, `Replace` or `ReplaceBatch`.
+    /// `Apply` or `ReplaceBatch`.
     Merge {
         /// The records to merge into the replica.
         writes: Vec<ReplicaWrite>,
@@ -70,7 +70,6 @@ impl Request {
                 write(put, replaces, until, Some(Duration::from_millis(age_ms)))
             }
             Self::Apply(writes) => Normalized::Merge { writes, traces: Vec::new(), reports_uncovered: false },
-            Self::Replace(writes) => Normalized::Merge { writes, traces: Vec::new(), reports_uncovered: true },
             Self::ReplaceBatch(writes) => {
                 let (traces, writes) = writes.into_iter().unzip();
                 Normalized::Merge { writes, traces, reports_uncovered: true }

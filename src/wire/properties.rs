@@ -1,4 +1,4 @@
-//! A table of per-request properties (protocol version, permissions, cost), so that other layers can handle requests
+//! A table of per-request properties (kind, permissions, cost), so that other layers can handle requests
 //! without matching on their variants.
 
 use dynamomini_common::labels;
@@ -9,10 +9,8 @@ use crate::backup::BackupRequest;
 use crate::catalog::CatalogRequest;
 use crate::consensus::{Applied, Operation, Submission};
 use crate::error::ServeError;
-use crate::examine::ExamineRequest;
-use crate::gc::GcRequest;
-use crate::layout::{CAPACITY_PROTOCOL, LayoutRequest, Update};
-use crate::rpc::{ExpiringPutRequest, Reply, Request, Traced};
+use crate::layout::LayoutRequest;
+use crate::rpc::{ExpiringPutRequest, Reply, Request, RetryRequest, Traced};
 use crate::tasks::TaskOrder;
 
 /// The cost of a page of records, in keys. Reading adjacent records is cheaper than reading each separately.
@@ -31,8 +29,6 @@ labels! {
         Fetch => "fetch",
         Upkeep => "upkeep",
         FetchPage => "fetch_page",
-        Reserve => "reserve",
-        Release => "release",
         Prepare => "prepare",
         Fence => "fence",
         Log => "log",
@@ -85,8 +81,6 @@ pub enum Callers {
 /// The properties of a request.
 #[derive(Debug, Clone, Copy)]
 pub struct RequestProperties {
-    /// The earliest protocol version that supports the request. The request is never sent to older nodes.
-    pub protocol: u8,
     pub kind: RequestKind,
     /// The background operations that wait for the request to finish.
     pub awaited_by: AwaitedBy,
@@ -100,149 +94,102 @@ pub struct RequestProperties {
 
 impl Request {
     /// Returns the properties of this request.
-    #[expect(clippy::too_many_lines, reason = "this is a table with a row for each request")]
     pub fn properties(&self) -> RequestProperties {
         use AwaitedBy::{GarbageCollection, Nothing, OwnershipChanges};
         use Callers::{Admins, All, Granted, Members};
-        let (protocol, kind, awaited_by, callers, cost) = match self {
-            Self::Put(put) => (1, RequestKind::Put, OwnershipChanges, Granted, put.items.len().max(1)),
-            Self::Set(put) | Self::Until(ExpiringPutRequest { put, .. }) => {
-                (2, RequestKind::Put, OwnershipChanges, Granted, put.items.len().max(1))
+        let (kind, awaited_by, callers, cost) = match self {
+            Self::Put(put)
+            | Self::Set(put)
+            | Self::Until(ExpiringPutRequest { put, .. })
+            | Self::Retry(RetryRequest { put, .. }) => {
+                (RequestKind::Put, OwnershipChanges, Granted, put.items.len().max(1))
             }
-            Self::Get(get) if get.sloppy => (4, RequestKind::Get, OwnershipChanges, Granted, get.keys.len()),
-            Self::Get(get) => (1, RequestKind::Get, OwnershipChanges, Granted, get.keys.len()),
-            Self::DirectGet(_) => (3, RequestKind::Get, OwnershipChanges, Granted, 1),
-            Self::Duplicates(_) => (4, RequestKind::Get, OwnershipChanges, Granted, 1),
-            Self::Scan(_) => (1, RequestKind::Scan, OwnershipChanges, Granted, PAGE_COST),
-            Self::Count(_) => (5, RequestKind::Scan, OwnershipChanges, Granted, PAGE_COST),
-            Self::Changes(_) => (2, RequestKind::Watch, Nothing, Granted, 0),
-            Self::Watch { .. } => (1, RequestKind::Watch, Nothing, All, 0),
-            Self::View => (1, RequestKind::View, GarbageCollection, All, 0),
-            Self::Members => (1, RequestKind::Members, GarbageCollection, All, 0),
-            Self::Status => (1, RequestKind::Status, GarbageCollection, All, 0),
-            Self::Examine(
-                ExamineRequest::Tombstones
-                | ExamineRequest::Load
-                | ExamineRequest::RedisAddress
-                | ExamineRequest::Details,
-            ) => (3, RequestKind::Status, GarbageCollection, Admins, 0),
-            Self::Examine(_) => (2, RequestKind::Status, GarbageCollection, Admins, 0),
-            Self::Log(_) => (1, RequestKind::Log, GarbageCollection, Admins, 0),
-            Self::Keys(_) => (1, RequestKind::Keys, GarbageCollection, Admins, 0),
-            Self::Repair(_) => (1, RequestKind::Repair, GarbageCollection, Admins, 0),
+            Self::Get(get) => (RequestKind::Get, OwnershipChanges, Granted, get.keys.len()),
+            Self::DirectGet(_) | Self::Duplicates(_) => (RequestKind::Get, OwnershipChanges, Granted, 1),
+            Self::Scan(_) | Self::Count(_) => (RequestKind::Scan, OwnershipChanges, Granted, PAGE_COST),
+            Self::Changes(_) => (RequestKind::Watch, Nothing, Granted, 0),
+
+            Self::Watch { .. } => (RequestKind::Watch, Nothing, All, 0),
+            Self::View => (RequestKind::View, GarbageCollection, All, 0),
+            Self::Members => (RequestKind::Members, GarbageCollection, All, 0),
+            Self::Status => (RequestKind::Status, GarbageCollection, All, 0),
+            Self::Clock => (RequestKind::Reap, Nothing, All, 0),
+
+            Self::Examine(_) => (RequestKind::Status, GarbageCollection, Admins, 0),
+            Self::Log(_) => (RequestKind::Log, GarbageCollection, Admins, 0),
+            Self::Keys(_) => (RequestKind::Keys, GarbageCollection, Admins, 0),
+            Self::Repair(_) => (RequestKind::Repair, GarbageCollection, Admins, 0),
             Self::Backup(BackupRequest::StartSnapshot(_) | BackupRequest::EndSnapshot(..)) => {
-                (4, RequestKind::Backup, OwnershipChanges, Admins, 1)
+                (RequestKind::Backup, OwnershipChanges, Admins, 1)
             }
-            Self::Backup(BackupRequest::SnapshotPage(..) | BackupRequest::SnapshotRead(..)) => {
-                (4, RequestKind::Backup, OwnershipChanges, Admins, PAGE_COST)
+            Self::Backup(_) => (RequestKind::Backup, OwnershipChanges, Admins, PAGE_COST),
+            Self::Tasks(tasks) if tasks.order == TaskOrder::List => (RequestKind::Tasks, Nothing, All, 0),
+            Self::Tasks(_) => (RequestKind::Tasks, Nothing, Admins, 0),
+            Self::Layout(LayoutRequest::Show) => (RequestKind::Layout, Nothing, All, 0),
+            Self::Layout(LayoutRequest::Change(_) | LayoutRequest::Capacities { .. }) => {
+                (RequestKind::Layout, Nothing, Admins, 0)
             }
-            Self::Backup(BackupRequest::AcquireLease(_) | BackupRequest::Load(..) | BackupRequest::Clear(..)) => {
-                (5, RequestKind::Backup, OwnershipChanges, Admins, PAGE_COST)
-            }
-            Self::Backup(_) => (2, RequestKind::Backup, OwnershipChanges, Admins, PAGE_COST),
-            Self::Tasks(tasks) if tasks.order == TaskOrder::List => (1, RequestKind::Tasks, Nothing, All, 0),
-            Self::Tasks(_) => (1, RequestKind::Tasks, Nothing, Admins, 0),
-            Self::Layout(LayoutRequest::Show) => (1, RequestKind::Layout, Nothing, All, 0),
-            Self::Layout(LayoutRequest::Change(_)) => (1, RequestKind::Layout, Nothing, Admins, 0),
-            Self::Layout(LayoutRequest::Capacities { .. }) => {
-                (CAPACITY_PROTOCOL, RequestKind::Layout, Nothing, Admins, 0)
-            }
-            Self::Layout(LayoutRequest::Capacity | LayoutRequest::JoinHeld { .. }) => {
-                (CAPACITY_PROTOCOL, RequestKind::Layout, Nothing, Members, 0)
-            }
-            Self::Layout(
-                LayoutRequest::Sync(Update { catalog: Some(catalog), .. })
-                | LayoutRequest::AcceptWithCatalog { catalog, .. },
-            ) if catalog.keyspace_events.is_on() || catalog.out_of_date.is_some() => {
-                (5, RequestKind::Layout, Nothing, Members, 0)
-            }
-            Self::Layout(
-                LayoutRequest::Sync(Update { catalog: Some(catalog), .. })
-                | LayoutRequest::AcceptWithCatalog { catalog, .. },
-            ) if !catalog.quotas.is_empty() => (4, RequestKind::Layout, Nothing, Members, 0),
-            Self::Layout(LayoutRequest::Sync(_) | LayoutRequest::AcceptWithCatalog { .. }) => {
-                (3, RequestKind::Layout, Nothing, Members, 0)
-            }
-            Self::Catalog(CatalogRequest::Namespaces) => (3, RequestKind::Catalog, Nothing, All, 0),
-            Self::Catalog(CatalogRequest::Change(change)) if change.needs_protocol_4() => {
-                (4, RequestKind::Catalog, Nothing, Admins, 0)
-            }
-            Self::Catalog(_) => (3, RequestKind::Catalog, Nothing, Admins, 0),
-            Self::Layout(LayoutRequest::CopyFor { .. }) => {
-                (LayoutRequest::COPY_FOR_PROTOCOL, RequestKind::Layout, Nothing, Members, 0)
-            }
-            Self::Layout(_) => (1, RequestKind::Layout, Nothing, Members, 0),
-            Self::Apply(writes) => (1, RequestKind::Apply, OwnershipChanges, Members, writes.len().max(1)),
-            Self::Replace(writes) => (2, RequestKind::Apply, OwnershipChanges, Members, writes.len().max(1)),
-            Self::ReplaceBatch(writes) => (2, RequestKind::Apply, OwnershipChanges, Members, writes.len().max(1)),
+            Self::Layout(_) => (RequestKind::Layout, Nothing, Members, 0),
+            Self::Catalog(CatalogRequest::Namespaces) => (RequestKind::Catalog, Nothing, All, 0),
+            Self::Catalog(_) => (RequestKind::Catalog, Nothing, Admins, 0),
+
+            Self::Apply(writes) => (RequestKind::Apply, OwnershipChanges, Members, writes.len().max(1)),
+            Self::ReplaceBatch(writes) => (RequestKind::Apply, OwnershipChanges, Members, writes.len().max(1)),
+            Self::Relay(relay) => (RequestKind::Apply, OwnershipChanges, Members, relay.items.len().max(1)),
             Self::Fetch { storage_keys, .. } => {
-                (1, RequestKind::Fetch, GarbageCollection, Members, storage_keys.len().max(1))
+                (RequestKind::Fetch, GarbageCollection, Members, storage_keys.len().max(1))
             }
-            Self::Digests(storage_keys) => {
-                (2, RequestKind::Fetch, GarbageCollection, Members, storage_keys.len().max(1))
+            Self::Digests(keys) | Self::Confirm { keys, .. } | Self::FetchHeaders { keys, .. } => {
+                (RequestKind::Fetch, GarbageCollection, Members, keys.len().max(1))
             }
-            Self::WasReplaced { .. } => (2, RequestKind::Fetch, GarbageCollection, Members, 0),
-            Self::FetchPage(_) => (1, RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST),
-            Self::Reserve => (1, RequestKind::Reserve, OwnershipChanges, Members, 1),
-            Self::Release => (1, RequestKind::Release, GarbageCollection, Members, 0),
-            Self::Retry(retry) => (3, RequestKind::Put, OwnershipChanges, Granted, retry.put.items.len().max(1)),
+            Self::FetchSmall { .. } => (RequestKind::Fetch, GarbageCollection, Members, 1),
+            Self::WasReplaced { .. } => (RequestKind::Fetch, GarbageCollection, Members, 0),
+            Self::FetchPage(_) | Self::FetchLivePage(_) | Self::PartitionCounts(_) | Self::FetchKeyPages(_) => {
+                (RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST)
+            }
+
             Self::Submit(Submission { operation: Operation::Read, .. }) => {
-                (3, RequestKind::Get, OwnershipChanges, Members, 1)
+                (RequestKind::Get, OwnershipChanges, Members, 1)
             }
-            Self::Submit(Submission { forwarded: Some(_), .. }) => (4, RequestKind::Put, OwnershipChanges, Members, 1),
-            Self::Submit(_) => (3, RequestKind::Put, OwnershipChanges, Members, 1),
-            // An owner that would ignore a repeated attempt must not count towards its majority.
-            Self::Prepare(prepare) if prepare.attempts.iter().any(|attempt| attempt.number > 0) => {
-                (4, RequestKind::Prepare, OwnershipChanges, Members, 1)
-            }
-            Self::Prepare(_) => (3, RequestKind::Prepare, OwnershipChanges, Members, 1),
-            Self::Accept(proposals) => (3, RequestKind::Apply, OwnershipChanges, Members, proposals.len().max(1)),
-            Self::Confirm { keys, .. } => (3, RequestKind::Fetch, GarbageCollection, Members, keys.len().max(1)),
-            Self::FetchHeaders { keys, .. } => {
-                (Self::HEADERS_PROTOCOL, RequestKind::Fetch, GarbageCollection, Members, keys.len().max(1))
-            }
-            Self::FetchSmall { .. } => (Self::HEADERS_PROTOCOL, RequestKind::Fetch, GarbageCollection, Members, 1),
-            Self::Relay(relay) => (3, RequestKind::Apply, OwnershipChanges, Members, relay.items.len().max(1)),
-            Self::Fence(_) => (3, RequestKind::Fence, GarbageCollection, Members, 0),
-            Self::OpenPromises => (5, RequestKind::Fence, GarbageCollection, Members, 0),
-            Self::Gossip(_) => (1, RequestKind::Gossip, GarbageCollection, Members, 0),
-            Self::SyncRoots(_) => (1, RequestKind::SyncRoots, GarbageCollection, Members, 0),
-            Self::SyncSums(_) => (1, RequestKind::SyncSums, GarbageCollection, Members, 0),
-            Self::SyncRecords(_) => (1, RequestKind::SyncRecords, GarbageCollection, Members, PAGE_COST),
-            Self::Reap => (1, RequestKind::Reap, GarbageCollection, Members, 0),
-            Self::Gc(GcRequest::Absence { .. }) => (5, RequestKind::Reap, Nothing, Members, 0),
-            Self::Gc(_) => (3, RequestKind::Reap, Nothing, Members, 0),
+            Self::Submit(_) => (RequestKind::Put, OwnershipChanges, Members, 1),
+            Self::Prepare(_) => (RequestKind::Prepare, OwnershipChanges, Members, 1),
+            Self::Accept(proposals) => (RequestKind::Apply, OwnershipChanges, Members, proposals.len().max(1)),
+            Self::Fence(_) | Self::OpenPromises => (RequestKind::Fence, GarbageCollection, Members, 0),
             // The sequencer registers its own work, and a blocking command waits there without holding any record.
-            Self::Bundle(bundle @ Bundle { wait: Some(_), .. }) => {
-                (bundle.protocol(), RequestKind::Watch, Nothing, Members, 0)
+            Self::Bundle(Bundle { wait: Some(_), .. }) => (RequestKind::Watch, Nothing, Members, 0),
+            Self::Bundle(_) => (RequestKind::Put, Nothing, Members, 0),
+            Self::Staged(_) => (RequestKind::Apply, OwnershipChanges, Members, PAGE_COST),
+            Self::IdleTimes(_)
+            | Self::IsFull
+            | Self::OpenStoreReserve(_)
+            | Self::MemoryLow
+            | Self::Owner(_)
+            | Self::PartitionRoots(..) => (RequestKind::Upkeep, Nothing, Members, 0),
+
+            Self::Gossip(_) => (RequestKind::Gossip, GarbageCollection, Members, 0),
+            Self::SyncRoots(_) => (RequestKind::SyncRoots, GarbageCollection, Members, 0),
+            Self::SyncSums(_) => (RequestKind::SyncSums, GarbageCollection, Members, 0),
+            Self::SyncRecords(_) => (RequestKind::SyncRecords, GarbageCollection, Members, PAGE_COST),
+            Self::Gc(_) => (RequestKind::Reap, Nothing, Members, 0),
+            Self::Drain => (RequestKind::Drain, Nothing, Members, 0),
+            Self::Checkpoint(_) => (RequestKind::Checkpoint, GarbageCollection, Members, 0),
+            Self::ServedTrees(_) => (RequestKind::Checkpoint, Nothing, Members, 0),
+            Self::Dropped(_) => (RequestKind::Dropped, GarbageCollection, Members, 0),
+
+            Self::Pubsub(_) => (RequestKind::Watch, Nothing, Members, 0),
+            Self::Script(_) => (RequestKind::Script, Nothing, Members, 1),
+            Self::ClientList(_) | Self::ClientKill(_) => (RequestKind::Status, Nothing, Members, PAGE_COST),
+
+            Self::Reserve | Self::Release | Self::Reap | Self::Replace | Self::IsProgressing => {
+                (RequestKind::Unreadable, Nothing, Members, 0)
             }
-            Self::Bundle(bundle) => (bundle.protocol(), RequestKind::Put, Nothing, Members, 0),
-            Self::Staged(_) => (5, RequestKind::Apply, OwnershipChanges, Members, PAGE_COST),
-            Self::IdleTimes(_) | Self::IsFull => (4, RequestKind::Upkeep, Nothing, Members, 0),
-            Self::OpenStoreReserve(_) | Self::MemoryLow => (5, RequestKind::Upkeep, Nothing, Members, 0),
-            Self::IsProgressing(_) | Self::Owner(_) | Self::PartitionRoots(..) => {
-                (5, RequestKind::Upkeep, Nothing, Members, 0)
-            }
-            Self::Clock => (3, RequestKind::Reap, Nothing, All, 0),
-            Self::FetchLivePage(_) => (3, RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST),
-            Self::PartitionCounts(_) | Self::FetchKeyPages(_) => {
-                (Self::HEADERS_PROTOCOL, RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST)
-            }
-            Self::Pubsub(_) => (3, RequestKind::Watch, Nothing, Members, 0),
-            Self::Script(_) => (3, RequestKind::Script, Nothing, Members, 1),
-            Self::ClientList(_) | Self::ClientKill(_) => (5, RequestKind::Status, Nothing, Members, PAGE_COST),
-            Self::Drain => (1, RequestKind::Drain, Nothing, Members, 0),
-            Self::Checkpoint(_) => (1, RequestKind::Checkpoint, GarbageCollection, Members, 0),
-            Self::ServedTrees(_) => (5, RequestKind::Checkpoint, Nothing, Members, 0),
-            Self::Dropped(_) => (1, RequestKind::Dropped, GarbageCollection, Members, 0),
         };
-        let protocol = if self.as_write().is_some_and(|put| put.attempt.is_some()) { 4 } else { protocol };
-        RequestProperties { protocol, kind, awaited_by, callers, cost }
+        RequestProperties { kind, awaited_by, callers, cost }
     }
 
-    /// Returns the earliest protocol version that supports this request.
+    /// Returns the earliest protocol version that supports this request. The request is never sent to older nodes.
     pub fn protocol(&self) -> u8 {
-        self.properties().protocol
+        5
     }
 
     /// Checks whether the request only moves records between replicas, which is still useful after its deadline.
@@ -250,7 +197,6 @@ impl Request {
         matches!(
             self,
             Self::Apply(_)
-                | Self::Replace(_)
                 | Self::ReplaceBatch(_)
                 | Self::Relay(_)
                 | Self::Prepare(_)
@@ -376,7 +322,7 @@ impl Reply {
             | Self::Bundle(_)
             | Self::IsFull(_)
             | Self::StoreReserve(_)
-            | Self::IsProgressing(_)
+            | Self::IsProgressing
             | Self::Owner(_)
             | Self::Count(_)
             | Self::PartitionCounts(_)

@@ -8,9 +8,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::blob::Blob;
 
-/// The first protocol version whose nodes publish and receive [`Committed`] items.
-pub const COMMITTED_PROTOCOL: u8 = 5;
-
 /// The two independent sets of channel names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChannelKind {
@@ -151,7 +148,7 @@ pub enum PubsubRequest {
         cursor: Cursor,
         /// The number of receivers of each message in the previous batch.
         receivers: Vec<u64>,
-        /// Always true. Without it, release 0.4.0 would reply with [`PubsubReply::Batch`].
+        /// Ignored.
         #[serde(skip)]
         wants_items: bool,
     },
@@ -163,11 +160,11 @@ pub enum PubsubRequest {
 
 /// The reply to a poll. An empty batch is a heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PollBatch<T = Message> {
+pub struct PollBatch {
     /// Whether messages between the poll's cursor and this batch may be missing.
     pub follows_gap: bool,
     /// Consecutive messages.
-    pub messages: Vec<T>,
+    pub messages: Vec<Item>,
     /// The cursor for the next poll.
     pub cursor: Cursor,
 }
@@ -175,14 +172,14 @@ pub struct PollBatch<T = Message> {
 /// The reply to a [`PubsubRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PubsubReply {
-    /// The reply to a poll before protocol 5. No longer sent.
-    Batch(PollBatch),
+    /// Retired. The variant only keeps its position.
+    Batch,
     /// The caller is no longer a follower.
     Unfollowed,
     /// Channels or patterns, each with its number of subscribers.
     Subscriptions(Vec<(Blob, u64)>),
-    /// Protocol 5: the reply to a poll.
-    Items(PollBatch<Item>),
+    /// The reply to a poll.
+    Items(PollBatch),
 }
 
 #[cfg(test)]
@@ -195,12 +192,10 @@ mod tests {
     #[test]
     fn encoding_is_stable() {
         let cursor = Cursor::At { log: 7, sequence: 300 };
-        assert_eq!(hex(&PubsubRequest::Poll { cursor, receivers: vec![2], wants_items: true }), "000207ac020102");
+        assert_eq!(hex(&PubsubRequest::Poll { cursor, receivers: vec![2], wants_items: false }), "000207ac020102");
         let query = SubscriptionQuery::Named(ChannelKind::Shard, vec![Blob::copy(b"c")]);
         assert_eq!(hex(&PubsubRequest::Query(query)), "020101010163");
         let message = Message { kind: ChannelKind::Plain, channel: Blob::copy(b"c"), payload: Blob::copy(b"p") };
-        let batch = PollBatch { follows_gap: true, messages: vec![message.clone()], cursor: Cursor::Start(4) };
-        assert_eq!(hex(&PubsubReply::Batch(batch)), "00010100016301700104");
 
         let keyspace = Keyspace::configured(&Namespace::new("n").unwrap());
         let notification = Some(Notification::Message(message));

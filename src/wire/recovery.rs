@@ -18,10 +18,8 @@ pub struct Checkpoint {
     pub starts: u64,
     /// A random ID chosen at the latest start. If a node is started twice from the same copy of a store, both starts
     /// have the same `starts` count, and only this ID tells them apart.
-    #[serde(rename = "life")]
     pub start_id: u64,
     /// A counter that is incremented periodically while the store is written to, and before any record is dropped.
-    #[serde(rename = "mark")]
     pub sequence: u64,
 }
 
@@ -37,11 +35,9 @@ impl Checkpoint {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastSeen {
     /// The last checkpoint that the peer reported, if any.
-    #[serde(rename = "landmark")]
     pub checkpoint: Option<Checkpoint>,
     /// Up to two records that were seen in the peer's store after the peer reported `checkpoint`. The observing node
     /// forgets these records when it restarts.
-    #[serde(rename = "held")]
     pub writes: Vec<SeenWrite>,
     /// The mapping with which the responder's cluster was founded.
     #[serde(skip)]
@@ -55,7 +51,6 @@ pub struct LastSeen {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeenWrite {
     /// The record's storage key.
-    #[serde(rename = "slot")]
     pub storage_key: StorageKeyRef,
     /// The dots of the writes that the record contained or had superseded.
     pub dots: Vec<Dot>,

@@ -1,5 +1,4 @@
-//! The messages that carry a write to another site, and the lag of that site (see `docs/design/sites.md`). All need
-//! protocol 3.
+//! The messages that carry a write to another site, and the lag of that site (see `docs/design/sites.md`).
 
 use dynamomini_model::types::{NodeId, Site, TraceId};
 use dynamomini_model::version::{Ballot, Context, Dot};
@@ -8,9 +7,6 @@ use serde::{Deserialize, Serialize};
 use crate::blob::Blob;
 use crate::consensus::Accept;
 use crate::replica::StorageKeyRef;
-
-/// The first protocol version that has sites.
-pub const PROTOCOL: u8 = 3;
 
 /// Asks an owner, the *relay*, to store records and to pass them on to the other owners in its site.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

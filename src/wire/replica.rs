@@ -20,13 +20,12 @@ pub struct StorageKeyRef {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ReplicaWrite {
     /// The record's storage key.
-    #[serde(rename = "slot")]
     pub storage_key: StorageKeyRef,
     /// The encoded record (see [`dynamomini_model::record`]).
     pub record: Blob,
     /// The owners for which the receiver is a fallback node. The receiver stores a hint for each.
     pub hints: Vec<NodeId>,
-    /// Retired in protocol 3, and always `None`. The field only keeps its position.
+    /// Always `None`. 0.5.0 needs the field in its position.
     pub reservation: Option<u64>,
 }
 

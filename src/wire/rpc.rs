@@ -10,7 +10,7 @@ use dynamomini_model::version::{Ballot, Context, RequestId};
 pub use dynamomini_placement::cluster_info::{ClusterInfo, MemberInfo};
 use serde::{Deserialize, Serialize};
 
-use crate::atomic::{Bundle, BundleId, BundleReply, StagedRequest};
+use crate::atomic::{Bundle, BundleReply, StagedRequest};
 use crate::backup::{BackupReply, BackupRequest};
 use crate::blob::Blob;
 use crate::catalog::{CatalogReply, CatalogRequest};
@@ -81,16 +81,15 @@ pub enum Request {
     /// Peers only: return this replica's records for the given keys.
     Fetch {
         /// The keys.
-        #[serde(rename = "slots")]
         storage_keys: Vec<StorageKeyRef>,
         /// Whether to return digests instead of records.
         digest_only: bool,
     },
     /// Peers only: return a page of this replica's records in one partition.
     FetchPage(PageRequest),
-    /// Retired in protocol 3: reserved a key for a conditional write. The variant only keeps its position.
+    /// Retired. The variant only keeps its position.
     Reserve,
-    /// Retired in protocol 3: cancelled a reservation. The variant only keeps its position.
+    /// Retired. The variant only keeps its position.
     Release,
     /// Nodes only, including non-members: a gossip message sent over QUIC.
     Gossip(GossipRequest),
@@ -105,7 +104,6 @@ pub enum Request {
     /// node replies with [`Reply::Unchanged`] shortly before the deadline.
     Watch {
         /// The digest of the caller's view.
-        #[serde(rename = "known")]
         digest: u64,
     },
     /// Peers only: compare the roots of hash trees.
@@ -116,14 +114,12 @@ pub enum Request {
     SyncRecords(RecordsRequest),
     /// Administrators only: start an anti-entropy repair, or report its progress.
     Repair(RepairRequest),
-    /// Retired in protocol 3: removed tombstones key by key. The variant only keeps its position.
+    /// Retired. The variant only keeps its position.
     Reap,
     /// Peers only: reply once all work that was in progress when this request arrived has finished.
-    #[serde(rename = "Settle")]
     Drain,
     /// Peers only: return the checkpoint that this node remembers for the caller's store. If the request contains a new
     /// checkpoint, the node remembers the new checkpoint from then on.
-    #[serde(rename = "Landmark")]
     Checkpoint(Option<Checkpoint>),
     /// Peers only: report which of the given versions this node has removed through garbage collection.
     Dropped(DroppedRequest),
@@ -131,39 +127,36 @@ pub enum Request {
     Layout(LayoutRequest),
     /// List, pause or resume long-running tasks.
     Tasks(TasksRequest),
-    /// Protocol 2: write keys of one namespace. Each write replaces all versions found on a quorum of the key's owners.
+    /// Write keys of one namespace. Each write replaces all versions found on a quorum of the key's owners.
     Set(PutRequest),
-    /// Protocol 2, peers only: merge records into this replica, and report the replica's existing versions that the new
-    /// records do not supersede.
-    Replace(Vec<ReplicaWrite>),
-    /// Protocol 2, peers only: report whether this replica recently replaced the given write with a newer version.
+    /// Retired. The variant only keeps its position.
+    Replace,
+    /// Peers only: report whether this replica recently replaced the given write with a newer version.
     WasReplaced {
         /// The key.
-        #[serde(rename = "slot")]
         storage_key: StorageKeyRef,
         /// The request ID of the write.
         request: RequestId,
     },
-    /// Protocol 2: write keys with an absolute expiry time.
+    /// Write keys with an absolute expiry time.
     Until(ExpiringPutRequest),
-    /// Protocol 2: return diagnostics beyond [`Request::Status`], or execute and explain a request.
+    /// Return diagnostics beyond [`Request::Status`], or execute and explain a request.
     Examine(ExamineRequest),
-    /// Protocol 2, administrators only: read or restore whole records for a backup.
+    /// Administrators only: read or restore whole records for a backup.
     Backup(BackupRequest),
-    /// Protocol 2, peers only: like [`Request::Replace`], but combines the records of several client requests. Each
-    /// record comes with the trace ID of its client request. The reply is [`Reply::Replaced`].
-    #[serde(rename = "Together")]
+    /// Peers only: merge records into this replica, and report the replica's existing versions that the new records do not
+    /// supersede. Each record comes with the trace ID of its client request. The reply is [`Reply::Replaced`].
     ReplaceBatch(Vec<(TraceId, ReplicaWrite)>),
-    /// Protocol 2: long-poll for changes to the keys with a prefix.
+    /// Long-poll for changes to the keys with a prefix.
     Changes(ChangesRequest),
-    /// Protocol 2, peers only: return record digests. The message combines the keys of several client requests, and
+    /// Peers only: return record digests. The message combines the keys of several client requests, and
     /// each key comes with the trace ID of its client request. The reply is [`Reply::Fetch`].
     Digests(Vec<(TraceId, StorageKeyRef)>),
-    /// Protocol 3, peers only: phase 1 of a consensus round.
+    /// Peers only: phase 1 of a consensus round.
     Prepare(Prepare),
-    /// Protocol 3, peers only: phase 2, for several keys at once, each with the trace ID of its request.
+    /// Peers only: phase 2, for several keys at once, each with the trace ID of its request.
     Accept(Vec<(TraceId, Accept)>),
-    /// Protocol 3, peers only: like [`Request::Fetch`], but the replica returns [`Fetched::Unconfirmed`] if it cannot
+    /// Peers only: like [`Request::Fetch`], but the replica returns [`Fetched::Unconfirmed`] if it cannot
     /// confirm that its record is current, for example because it has promised a higher ballot.
     Confirm {
         /// The keys, each with the trace ID of its request.
@@ -171,44 +164,43 @@ pub enum Request {
         /// Whether only the digests are wanted.
         digest_only: bool,
     },
-    /// Protocol 3, peers only: run an operation on a key through consensus. The receiving node acts as the proposer.
+    /// Peers only: run an operation on a key through consensus. The receiving node acts as the proposer.
     Submit(Submission),
-    /// Protocol 3, peers only: reject all ballots up to this one.
+    /// Peers only: reject all ballots up to this one.
     Fence(Ballot),
-    /// Protocol 3: a retry of a [`Request::Put`] or [`Request::Set`].
+    /// A retry of a [`Request::Put`] or [`Request::Set`].
     Retry(RetryRequest),
-    /// Protocol 3, peers only: a step in a round of garbage collection.
+    /// Peers only: a step in a round of garbage collection.
     Gc(GcRequest),
-    /// Protocol 3: return the host's wall clock to a peer, or the cluster's time to a client.
+    /// Return the host's wall clock to a peer, or the cluster's time to a client.
     Clock,
-    /// Protocol 3, peers only: like [`Request::FetchPage`], but without deleted and expired records.
+    /// Peers only: like [`Request::FetchPage`], but without deleted and expired records.
     FetchLivePage(LivePageRequest),
-    /// Protocol 3, peers only: read the node's pub/sub messages, or count its subscriptions.
+    /// Peers only: read the node's pub/sub messages, or count its subscriptions.
     Pubsub(PubsubRequest),
-    /// Protocol 3: list the namespaces, or inspect or change the catalog.
+    /// List the namespaces, or inspect or change the catalog.
     Catalog(CatalogRequest),
-    /// Protocol 3, peers only: read or change the cache of Redis scripts.
+    /// Peers only: read or change the cache of Redis scripts.
     Script(ScriptRequest),
-    /// Protocol 3, peers only: store records, and pass them on to other owners in the same site.
+    /// Peers only: store records, and pass them on to other owners in the same site.
     Relay(RelayRequest),
-    /// Protocol 3: return this owner's state of a key, without asking the other owners.
+    /// Return this owner's state of a key, without asking the other owners.
     DirectGet(DirectGet),
-    /// Protocol 4: report which siblings of a key are delayed duplicates, as far as this owner knows.
+    /// Report which siblings of a key are delayed duplicates, as far as this owner knows.
     Duplicates(DuplicatesRequest),
-    /// Protocol 4, peers only: report how long ago the keys of a cache with these hashes were last read.
+    /// Peers only: report how long ago the keys of a cache with these hashes were last read.
     IdleTimes(Vec<u64>),
-    /// Protocol 4: runs transactions at the sequencer of an atomic namespace.
+    /// Run transactions at the sequencer of an atomic namespace.
     Bundle(Bundle),
-    /// Protocol 4, peers only: report whether the node rejects new keys.
+    /// Peers only: report whether the node rejects new keys.
     IsFull,
-    /// Protocol 5, peers only: let an atomic namespace use the reserve of a full store for its removals.
+    /// Peers only: let an atomic namespace use the reserve of a full store for its removals.
     OpenStoreReserve(Namespace),
-    /// Protocol 5, peers only: store or use the staged record of an atomic namespace. The reply is [`Reply::Done`].
+    /// Peers only: store or use the staged record of an atomic namespace. The reply is [`Reply::Done`].
     Staged(StagedRequest),
-    /// Protocol 5, peers only: report whether the sender of a bundle should keep waiting for this owner. Only release
-    /// 0.4.0 sends this request.
-    IsProgressing(BundleId),
-    /// Protocol 5, peers only: read records whose values are not needed. The reply is [`Reply::Fetch`], in which a record
+    /// Retired. The variant only keeps its position.
+    IsProgressing,
+    /// Peers only: read records whose values are not needed. The reply is [`Reply::Fetch`], in which a record
     /// with large values ends a few bytes after its header.
     FetchHeaders {
         /// The keys, each with the trace ID of its request.
@@ -218,40 +210,35 @@ pub enum Request {
         /// Whether the replica must confirm its records, as for [`Request::Confirm`].
         confirmed: bool,
     },
-    /// Protocol 5: count the keys of a namespace.
+    /// Count the keys of a namespace.
     Count(CountRequest),
-    /// Protocol 5, peers only: return this replica's counts of keys.
+    /// Peers only: return this replica's counts of keys.
     PartitionCounts(PartitionCountsRequest),
-    /// Protocol 5, peers only: describe the Redis connections of one user.
+    /// Peers only: describe the Redis connections of one user.
     ClientList(ClientQuery),
-    /// Protocol 5, peers only: return this replica's first page of keys in each of several partitions.
+    /// Peers only: return this replica's first page of keys in each of several partitions.
     FetchKeyPages(KeyPagesRequest),
-    /// Protocol 5, peers only: read one record if it is small. The reply is [`Reply::Fetch`] or [`Reply::LargeRecord`].
+    /// Peers only: read one record if it is small. The reply is [`Reply::Fetch`] or [`Reply::LargeRecord`].
     FetchSmall {
         /// The key.
         key: StorageKeyRef,
         /// Whether the replica must confirm its record, as for [`Request::Confirm`].
         confirmed: bool,
     },
-    /// Protocol 5, peers only: return the roots of the hash trees that hold these partitions of an atomic namespace.
+    /// Peers only: return the roots of the hash trees that hold these partitions of an atomic namespace.
     PartitionRoots(Namespace, Vec<PartitionId>),
-    /// Protocol 5, peers only: the sender is catching up, but serves these trees, which are sorted. The reply is
+    /// Peers only: the sender is catching up, but serves these trees, which are sorted. The reply is
     /// [`Reply::Done`].
     ServedTrees(Vec<TreeId>),
-    /// Protocol 5, peers only: the sender is short of memory, so caches must add no keys to its partitions for the next
+    /// Peers only: the sender is short of memory, so caches must add no keys to its partitions for the next
     /// seconds. The reply is [`Reply::Done`].
     MemoryLow,
-    /// Protocol 5, peers only: return the owner's open promises without setting a fence. The reply is [`Reply::Fenced`].
+    /// Peers only: return the owner's open promises without setting a fence. The reply is [`Reply::Fenced`].
     OpenPromises,
-    /// Protocol 5, peers only: close Redis connections. Release 0.4.0 rejects this request.
+    /// Peers only: close Redis connections.
     ClientKill(Box<KillFilter>),
-    /// Protocol 5, peers only: report on the sequencer of an atomic namespace. Release 0.4.0 rejects this request.
+    /// Peers only: report on the sequencer of an atomic namespace.
     Owner(OwnerQuery),
-}
-
-impl Request {
-    /// The first protocol version that has [`Request::FetchHeaders`] and [`Request::PartitionCounts`].
-    pub const HEADERS_PROTOCOL: u8 = 5;
 }
 
 /// A node's reply to a request.
@@ -304,7 +291,6 @@ pub enum Reply {
     /// The retired reply to [`Request::Reap`]. The variant only keeps its position.
     Reap,
     /// The responder's last observation of the caller's store.
-    #[serde(rename = "Landmark")]
     Checkpoint(LastSeen),
     /// The versions that the responder has dropped.
     Dropped(DroppedReply),
@@ -356,8 +342,8 @@ pub enum Reply {
     IsFull(bool),
     /// The response to [`Request::OpenStoreReserve`]: the bytes that the reserve has left.
     StoreReserve(u64),
-    /// The response to [`Request::IsProgressing`].
-    IsProgressing(bool),
+    /// The retired reply to [`Request::IsProgressing`]. The variant only keeps its position.
+    IsProgressing,
     /// The response to [`Request::Count`].
     Count(CountReply),
     /// One count for each requested partition, in order. It is `None` if the replica has not counted the partition yet.
@@ -456,7 +442,7 @@ mod tests {
         assert_eq!(hex(&Reply::Reap), "14");
         assert_eq!(hex(&Request::Checkpoint(Some(checkpoint))), "1501030405");
         assert_eq!(hex(&Reply::Checkpoint(LastSeen::default())), "150000");
-        assert_eq!(hex(&Request::Replace(Vec::new())), "1a00");
+        assert_eq!(hex(&Request::Replace), "1a");
         assert_eq!(hex(&Request::ServedTrees(Vec::new())), "3e00");
         assert_eq!(hex(&Request::MemoryLow), "3f");
         assert_eq!(hex(&Request::OpenPromises), "40");

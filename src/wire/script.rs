@@ -17,8 +17,8 @@ pub enum ScriptRequest {
     Fetch(ScriptId),
     /// Removes all scripts.
     Flush,
-    /// Sets the time limit of scripts in milliseconds. Zero restores the configured limit. Release 0.4.0 rejects this request.
+    /// Sets the time limit of scripts in milliseconds. Zero restores the configured limit.
     SetTimeout(u64),
-    /// Aborts the slow scripts. The response is an empty source if there were any. Release 0.4.0 rejects this request.
+    /// Aborts the slow scripts. The response is an empty source if there were any.
     Kill,
 }

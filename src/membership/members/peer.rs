@@ -76,8 +76,6 @@ pub(crate) struct MemberHealth {
     pub(crate) process_id: u64,
     /// The time since which the member's reachability and storage health have been the same.
     pub(crate) since: Instant,
-    /// Whether the process runs release 0.4, whose protocol version is the same as that of this release.
-    pub(crate) is_release_0_4: bool,
 }
 
 impl MemberHealth {
@@ -251,16 +249,6 @@ impl PeerSnapshot {
         self.peer.as_ref()?.link.protocol()
     }
 
-    /// Checks whether gossip has reported that the member runs a later release than 0.4.
-    pub fn is_newer_than_0_4(&self) -> bool {
-        self.health.is_some_and(|health| !health.is_release_0_4)
-    }
-
-    /// Checks whether gossip has reported that the member is reachable and runs release 0.4.
-    pub fn runs_release_0_4(&self) -> bool {
-        self.health.is_some_and(|health| health.is_release_0_4 && health.is_reachable())
-    }
-
     /// Checks whether the member is another node and has a connection, whatever gossip reports about it.
     pub fn is_link_up(&self) -> bool {
         self.protocol().is_some()
@@ -313,9 +301,8 @@ mod tests {
 
         let earlier = Instant::now();
         tokio::time::advance(REFUTATION_GRACE).await;
-        let report = |liveness, since| {
-            Some(MemberHealth { liveness, storage: StorageHealth::Ok, process_id: 1, since, is_release_0_4: false })
-        };
+        let report =
+            |liveness, since| Some(MemberHealth { liveness, storage: StorageHealth::Ok, process_id: 1, since });
         for (health, expected) in [
             (report(Liveness::Alive, earlier), [Reconnecting, Reconnecting, Unreachable]),
             (report(Liveness::Suspect, earlier), [Reconnecting, Reconnecting, Unreachable]),

@@ -29,7 +29,6 @@ impl RecordUse {
             RequestKind::Apply
             | RequestKind::Prepare
             | RequestKind::Fence
-            | RequestKind::Reserve
             | RequestKind::SyncRoots
             | RequestKind::SyncSums
             | RequestKind::SyncRecords

@@ -9,9 +9,9 @@ use std::time::Duration;
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::env::Env;
+use dynamomini_handles::NodeHandles;
 use dynamomini_membership::members::peer::PeerState;
 use dynamomini_membership::members::peers::{CallOptions, PeerError, unexpected};
-use dynamomini_handles::NodeHandles;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::NodeId;
 use dynamomini_wire::blob::Blob;
@@ -339,8 +339,8 @@ impl Following {
         cursor: Cursor,
         receivers: Vec<u64>,
         deadline: Instant,
-    ) -> Result<PollBatch<Item>, PeerError> {
-        let request = Request::Pubsub(PubsubRequest::Poll { cursor, receivers, wants_items: true });
+    ) -> Result<PollBatch, PeerError> {
+        let request = Request::Pubsub(PubsubRequest::Poll { cursor, receivers, wants_items: false });
         let options = CallOptions::internal(deadline.saturating_duration_since(Instant::now()));
         match self.base.peers.request(node, request, options).await? {
             Reply::Pubsub(PubsubReply::Items(batch)) => Ok(batch),
@@ -410,7 +410,7 @@ impl Sink for Following {
 
 /// Returns the number of messages that are known to lie between the cursor of a poll and the batch that it returned. The
 /// last messages of a process that has crashed cannot be counted.
-fn skipped(polled: Cursor, batch: &PollBatch<Item>) -> u64 {
+fn skipped(polled: Cursor, batch: &PollBatch) -> u64 {
     let Cursor::At { log, sequence: end } = batch.cursor else { return 0 };
     let next = match polled {
         Cursor::Unknown => return 0,

@@ -229,7 +229,7 @@ impl MessageLog {
 
     /// Returns the next messages, starting at `cursor`. If there is nothing new, the returned batch is empty and its
     /// cursor equals `cursor`.
-    pub(super) fn read(&self, cursor: Cursor, start: u64) -> PollBatch<Item> {
+    pub(super) fn read(&self, cursor: Cursor, start: u64) -> PollBatch {
         if self.successor == Some(cursor) {
             return PollBatch { follows_gap: false, messages: Vec::new(), cursor };
         }

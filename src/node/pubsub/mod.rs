@@ -21,8 +21,8 @@ use bytes::Bytes;
 use dynamomini_common::meter::Family;
 use dynamomini_coordinator::Coordinator;
 use dynamomini_coordinator::publisher::{Publisher, Receivers};
-use dynamomini_membership::members::peers::CallOptions;
 use dynamomini_handles::NodeHandles;
+use dynamomini_membership::members::peers::CallOptions;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::NodeId;
 use dynamomini_transport::Identity;
@@ -237,7 +237,7 @@ impl Relay {
         cursor: Cursor,
         receivers: &[u64],
         deadline: Instant,
-    ) -> Result<PollBatch<Item>, ServeError> {
+    ) -> Result<PollBatch, ServeError> {
         if matches!(cursor, Cursor::Start(_)) && self.base.replica.gate().is_startup_check_pending() {
             return Err(ServeError::Unavailable("the node is still checking its store after startup".to_owned()));
         }

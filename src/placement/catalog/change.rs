@@ -98,15 +98,6 @@ impl CatalogChange {
         Ok(Proposal { layout, catalog: Some(Arc::new(catalog)) })
     }
 
-    /// Checks whether the change has a setting that is sent as an optional field, which release 0.2.0 does not
-    /// support.
-    pub fn needs_protocol_4(&self) -> bool {
-        let (Self::CreateNamespace { settings, .. } | Self::AlterNamespace { settings, .. }) = self else {
-            return false;
-        };
-        settings.has_quota() || settings.atomic.is_some() || settings.discard_siblings
-    }
-
     /// Returns a short description for logs.
     pub fn describe(&self) -> String {
         match self {

@@ -44,8 +44,8 @@ impl Choices {
     /// Returns the namespaces of `cluster` that aim for fewer copies than the default, although no operator is known
     /// to have chosen that. `founding` is the layout from the node's configuration.
     pub fn unchosen_copies(&self, cluster: &ClusterInfo, founding: &Layout) -> Vec<Namespace> {
-        // `init` and `dev` of release 0.5.0 lowered the factor to the number of founding members. Any lower factor in a
-        // configuration was written by an operator.
+        // A configuration from `init` or `dev` of 0.5.0 has the number of founding members as its factor. Any lower factor
+        // was written by an operator.
         let founders = founding.current.sites().into_values().max().unwrap_or(0);
         let configured = &founding.current.copies;
 

@@ -38,11 +38,11 @@ pub struct Catalog {
     pub dropped: BTreeMap<Keyspace, u64>,
     /// The certificates that the cluster no longer accepts.
     pub revocations: Revocations,
-    /// The namespaces that have a quota or an eviction policy. Release 0.2.0 does not know this field, so messages and
-    /// files carry it after the rest of the catalog.
+    /// The namespaces that have a quota or an eviction policy. Messages and files carry this field
+    /// after the rest of the catalog.
     #[serde(skip)]
     pub quotas: BTreeMap<Namespace, Quota>,
-    /// The keyspace events that atomic namespaces publish. Release 0.3.0 does not know this field, so it follows the quotas.
+    /// The keyspace events that atomic namespaces publish. This field follows the quotas.
     #[serde(skip)]
     pub keyspace_events: EventFlags,
     /// The member whose records the others do not accept. This field follows the keyspace events.

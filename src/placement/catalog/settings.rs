@@ -56,11 +56,6 @@ impl NamespaceSettings {
     /// The special value of a rate limit or a quota that removes the limit.
     pub const UNLIMITED: u64 = u64::MAX;
 
-    /// Checks whether these settings change a quota or an eviction policy.
-    pub(crate) fn has_quota(&self) -> bool {
-        self.max_keys.is_some() || self.max_bytes.is_some() || self.eviction.is_some()
-    }
-
     /// Returns `quota` with these settings applied.
     pub(super) fn applied_to_quota(&self, quota: Quota) -> Result<Quota, CatalogError> {
         if [self.max_keys, self.max_bytes].contains(&Some(0)) {

@@ -156,7 +156,6 @@ fn change_keeps_an_ownership_change_in_its_stage() {
     assert_eq!(view.layout().next.as_ref().map(|next| (next.stage, next.since)), Some((Stage::Spreading, 2)));
     assert_eq!(view.copies(&name("orders")), Some(Copies { now: 3, next: 5 }));
     assert_eq!(view.copies(&name("more")), Some(Copies::settled(3)));
-    assert_eq!(view.overruled().count(), 0);
 
     // Cancelling the change restores N = 3, so W is reduced from 5 to 3.
     let view = view.becoming(view.info().with_layout(Change::Cancel.apply(view.layout()).unwrap())).unwrap();

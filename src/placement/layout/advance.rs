@@ -14,7 +14,6 @@ pub struct Report {
     pub adopted: u64,
     /// The version that the member has enforced. To enforce a version, the member finishes all operations that it
     /// started under earlier versions, and from then on rejects requests from coordinators that use an earlier version.
-    /// The field keeps the name under which it was released.
     pub confirmed: u64,
     /// The layout version for which the member has finished copying data. The member then holds all data that it will
     /// own after the change. It has verified this by comparing hash trees with the previous owners.

@@ -83,11 +83,6 @@ impl Placement {
         })
     }
 
-    /// Removes the entries that make namespaces atomic.
-    pub(crate) fn remove_anchors(&mut self) {
-        self.copies.retain(|name, _| !name.split_site().1.is_some_and(|site| site.is_anchor()));
-    }
-
     fn listed_copies(&self, namespace: &Namespace, configured: u8) -> SiteCopies {
         let later = self.copies.range::<Namespace, _>(namespace..);
         let similar = later.take_while(|(name, _)| name.as_str().starts_with(namespace.as_str()));
@@ -108,12 +103,6 @@ impl Placement {
             *sites.entry(role.zone.site()).or_default() += usize::from(role.weight > 0);
         }
         sites
-    }
-
-    /// Removes all site names.
-    pub(crate) fn remove_sites(&mut self) {
-        self.copies.retain(|name, _| name.split_site().1.is_none());
-        self.roles.values_mut().for_each(|role| role.zone = role.zone.flattened());
     }
 
     /// Returns the number of replica counts that apply to a single site.

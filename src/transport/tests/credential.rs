@@ -7,7 +7,8 @@ use dynamomini_model::types::ClusterName;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
 
 use super::*;
-use crate::{Credential, CredentialError, RecordSigner};
+use crate::credential::CredentialError;
+use crate::{Credential, RecordSigner};
 
 const NOW_MS: u64 = 1_800_000_000_000;
 

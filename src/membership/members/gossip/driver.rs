@@ -668,7 +668,6 @@ fn health(member: &MemberSnapshot) -> MemberHealth {
         storage: member.record.storage,
         process_id: member.record.process_id,
         since: Instant::now(),
-        is_release_0_4: member.record.software.starts_with("0.4."),
     }
 }
 
