@@ -16,6 +16,7 @@ use std::pin::{Pin, pin};
 use anyhow::{Context as _, bail};
 use dynamomini_client::{Client, ClientError};
 use dynamomini_common::env::Env;
+use dynamomini_common::files;
 use dynamomini_model::record;
 use dynamomini_model::types::{Consistency, Namespace, NodeName, Quota};
 use dynamomini_storage::lock::Lock;
@@ -161,7 +162,7 @@ fn lock(dir: &Path) -> anyhow::Result<Lock> {
     if is_single_backup(dir) {
         bail!("{name} is a single backup; give the directory that contains it");
     }
-    dynamomini_storage::create_directory(dir).with_context(|| format!("failed to create {name}"))?;
+    files::create_directory(dir).with_context(|| format!("failed to create {name}"))?;
     Lock::acquire(&dir.join("lock")).with_context(|| format!("failed to lock {name}"))
 }
 

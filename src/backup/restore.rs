@@ -17,6 +17,7 @@ use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use dynamomini_client::Client;
 use dynamomini_common::env::Env;
+use dynamomini_common::files;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::{ConflictPolicy, Consistency, Namespace, NamespacePolicy};
@@ -308,7 +309,7 @@ impl Checkpoint<'_> {
             keyspaces: self.keyspaces.clone(),
             resume,
         })?;
-        if let Err(error) = dynamomini_storage::replace_file(path, &bytes) {
+        if let Err(error) = files::replace_file(path, &bytes) {
             tracing::info!(%error, "failed to write the checkpoint; an interrupted restore will start over");
             self.path = None;
         }
@@ -317,7 +318,7 @@ impl Checkpoint<'_> {
 
     fn remove(&self) -> anyhow::Result<()> {
         match &self.path {
-            Some(path) if path.exists() => Ok(dynamomini_storage::remove_file(path)?),
+            Some(path) if path.exists() => Ok(files::remove_file(path)?),
             _ => Ok(()),
         }
     }

@@ -3,13 +3,13 @@
 //! A data file is written under a temporary name, synced and renamed. Only then is it added to the manifest, together
 //! with the point from which an interrupted backup resumes.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{BufWriter, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use anyhow::{Context as _, bail};
+use dynamomini_common::files::{self, AtomicFile};
 use dynamomini_model::record;
 use serde::Serialize;
 
@@ -17,6 +17,9 @@ use crate::{
     BackupMetadata, BlockKind, DataFile, Entry, EntryCounts, FileDigest, MANIFEST_FILE, Manifest, ResumePoint,
     encode_block, file_header, limits,
 };
+
+/// The data file that an interrupted backup of 0.5.0 leaves behind.
+const UNFINISHED_FILE_OF_0_5: &str = "unfinished.part";
 
 /// Encodes entries into the blocks of one file or stream.
 struct BlockWriter<W> {
@@ -128,7 +131,7 @@ pub struct BackupSize {
 pub(super) struct DirWriter {
     dir: PathBuf,
     pub(super) manifest: Manifest,
-    current: Option<BlockWriter<BufWriter<File>>>,
+    current: Option<BlockWriter<BufWriter<AtomicFile>>>,
 }
 
 impl BackupWriter {
@@ -184,18 +187,21 @@ impl BackupWriter {
 }
 
 impl DirWriter {
-    /// Starts or resumes a backup. A data file that was left unfinished is overwritten.
+    /// Starts or resumes a backup. A data file that was left unfinished is deleted.
     pub(super) fn new(dir: PathBuf, manifest: Manifest) -> anyhow::Result<Self> {
-        let files = Self { dir, manifest, current: None };
-        files.save()?;
-        dynamomini_storage::exclude_from_git(&files.dir)
-            .with_context(|| format!("failed to write .gitignore in {}", files.dir_name()))?;
+        let writer = Self { dir, manifest, current: None };
+        writer.save()?;
+        files::remove_unfinished(&writer.dir)
+            .and_then(|()| files::remove_file(&writer.dir.join(UNFINISHED_FILE_OF_0_5)))
+            .with_context(|| format!("failed to delete an unfinished file in {}", writer.dir_name()))?;
+        files::exclude_from_git(&writer.dir)
+            .with_context(|| format!("failed to write .gitignore in {}", writer.dir_name()))?;
         // Make the name of the new subdirectory durable.
-        let parent = files.dir.join("..");
+        let parent = writer.dir.join("..");
         File::open(parent)
             .and_then(|parent| parent.sync_all())
-            .with_context(|| format!("failed to sync {}", files.dir_name()))?;
-        Ok(files)
+            .with_context(|| format!("failed to sync {}", writer.dir_name()))?;
+        Ok(writer)
     }
 
     fn dir_name(&self) -> String {
@@ -206,14 +212,9 @@ impl DirWriter {
         format!("{:06}.dmb", self.manifest.files.len() + 1)
     }
 
-    fn temp_path(&self) -> PathBuf {
-        self.dir.join("unfinished.part")
-    }
-
     fn push(&mut self, entry: Entry) -> anyhow::Result<()> {
         if self.current.is_none() {
-            let mut options = OpenOptions::new();
-            let file = options.write(true).create(true).truncate(true).mode(0o600).open(self.temp_path())?;
+            let file = AtomicFile::create(&self.dir.join(self.next_file_name()), files::PRIVATE)?;
             self.current = Some(BlockWriter::begin(BufWriter::new(file), &self.manifest.metadata)?);
         }
         self.current.as_mut().map_or(Ok(()), |current| current.push(entry))
@@ -233,14 +234,10 @@ impl DirWriter {
     fn close(&mut self) -> anyhow::Result<()> {
         let Some(mut current) = self.current.take() else { return Ok(()) };
         let name = self.next_file_name();
-        let path = self.dir.join(&name);
-        let mut write = || {
-            current.finish()?;
-            current.output.get_ref().sync_all()?;
-            fs::rename(self.temp_path(), &path)?;
-            Ok::<_, anyhow::Error>(())
-        };
-        write().with_context(|| format!("failed to write {}", path.display()))?;
+        let write_error = || format!("failed to write {}", self.dir.join(&name).display());
+        current.finish().with_context(write_error)?;
+        let file = current.output.into_inner().map_err(io::IntoInnerError::into_error);
+        file.and_then(AtomicFile::commit).with_context(write_error)?;
         let EntryCounts { keys, removed } = current.counts;
         self.manifest.files.push(DataFile {
             name,
@@ -253,10 +250,10 @@ impl DirWriter {
         Ok(())
     }
 
-    /// Replaces the manifest. This also syncs the directory, which makes the names of the data files durable.
+    /// Replaces the manifest.
     fn save(&self) -> anyhow::Result<()> {
         let path = self.dir.join(MANIFEST_FILE);
-        dynamomini_storage::replace_file(&path, &self.manifest.encode())
+        files::replace_file(&path, &self.manifest.encode())
             .with_context(|| format!("failed to write {}", path.display()))
     }
 }

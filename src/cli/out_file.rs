@@ -1,23 +1,25 @@
 //! Writes a result to a file, keeping the old contents until the new contents are complete and synced.
 
-use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
-use std::os::fd::{AsFd, AsRawFd};
+use std::fs::{self, File, Metadata};
+use std::io::{self, Write};
+use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use rustix::fs::{AtFlags, CWD, linkat};
+use dynamomini_common::files::{AtomicFile, PRIVATE};
 
-/// An output file. If it is dropped before [`OutFile::finish`], the temporary file is deleted.
+/// An output file. If it is dropped before [`OutFile::finish`], a regular file keeps its old contents.
 pub(crate) struct OutFile {
-    file: File,
-    target: PathBuf,
-    /// The temporary file, or `None` if the target can only be written in place.
-    temp: Option<PathBuf>,
-    /// Whether the temporary file was created with `O_TMPFILE`. Such a file has no name until it is finished, so a
-    /// killed process leaves no file behind.
-    is_unnamed: bool,
+    path: PathBuf,
+    destination: Destination,
+}
+
+enum Destination {
+    /// The replacement of a regular file.
+    Replacement(AtomicFile),
+    /// A pipe, a device or an inherited descriptor, which can only be written in place.
+    Stream(File),
 }
 
 /// The permissions of an output file.
@@ -30,13 +32,7 @@ enum Access {
 
 /// Replaces the contents of a file.
 pub(crate) fn replace(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
-    let mut out = match OutFile::open(path, Access::Inherited, create_unnamed) {
-        // The file may be writable even though its directory is not.
-        Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) => {
-            return overwrite(path, bytes, bytes.len() as u64).with_context(|| write_error(path));
-        }
-        out => out.with_context(|| write_error(path))?,
-    };
+    let mut out = OutFile::open(path, Access::Inherited).with_context(|| write_error(path))?;
     out.file().write_all(bytes).with_context(|| write_error(path))?;
     out.finish()
 }
@@ -69,13 +65,12 @@ fn make_private(file: &File) -> io::Result<()> {
 impl OutFile {
     /// Creates a file that only its owner can read and write.
     pub(crate) fn create_private(path: &Path) -> anyhow::Result<Self> {
-        Self::open(path, Access::OwnerOnly, create_unnamed).with_context(|| write_error(path))
+        Self::open(path, Access::OwnerOnly).with_context(|| write_error(path))
     }
 
-    /// Opens the output. If `create_unnamed` returns no file, the temporary file gets a name next to the target.
-    fn open(path: &Path, access: Access, create_unnamed: fn(&Path, u32) -> Option<File>) -> io::Result<Self> {
+    fn open(path: &Path, access: Access) -> io::Result<Self> {
         let existing = fs::metadata(path).ok();
-        let mode = if access == Access::OwnerOnly { 0o600 } else { 0o666 };
+        let mode = if access == Access::OwnerOnly { PRIVATE } else { 0o666 };
         // These paths may refer to a file that the shell opened for appending (`>>`). Such a file must be appended to,
         // not replaced.
         let is_descriptor = ["/dev/stdout", "/dev/stderr", "/dev/fd"].iter().any(|name| path.starts_with(name));
@@ -84,121 +79,46 @@ impl OutFile {
             if access == Access::OwnerOnly {
                 make_private(&file)?;
             }
-            return Ok(Self { file, target: path.to_owned(), temp: None, is_unnamed: false });
+            return Ok(Self { path: path.to_owned(), destination: Destination::Stream(file) });
         }
 
-        // Resolve symbolic links, so that the rename replaces the link's target.
-        let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-        let temp = target.with_added_extension(format!("draft-{}", std::process::id()));
-        // Process IDs repeat in containers, so a killed process may have left a file with this name. A failure to
-        // remove it can be ignored here, because creating the new file then fails and reports the error.
-        drop(fs::remove_file(&temp));
-        let mode = if existing.is_some() { 0o600 } else { mode };
-        let (file, is_unnamed) = match create_unnamed(&temp, mode) {
-            Some(file) => (file, true),
-            None => (File::options().write(true).create_new(true).mode(mode).open(&temp)?, false),
-        };
-        let out = Self { file, target, temp: Some(temp), is_unnamed };
-
-        if let Some(existing) = existing {
-            // Keep the owner and group of the replaced file if possible. Only root can set the owner, so fall back to
-            // setting only the group. If that fails too, clear the group's permission bits, so that the old group's
-            // access does not pass to a different group.
-            let set_owner = |owner| fchown(&out.file, owner, Some(existing.gid())).is_ok();
-            let mask = if set_owner(Some(existing.uid())) || set_owner(None) { 0o777 } else { 0o707 };
-            if access == Access::Inherited {
-                out.file.set_permissions(fs::Permissions::from_mode(existing.mode() & mask))?;
+        let replacement = match existing {
+            None => AtomicFile::create(path, mode)?,
+            Some(existing) => {
+                // Resolve symbolic links, so that the link's target is replaced.
+                let replacement = AtomicFile::create(&fs::canonicalize(path)?, PRIVATE)?;
+                inherit(replacement.file(), &existing, access)?;
+                replacement
             }
-        }
-        Ok(out)
+        };
+        Ok(Self { path: path.to_owned(), destination: Destination::Replacement(replacement) })
     }
 
-    pub(crate) fn file(&mut self) -> &mut File {
-        &mut self.file
+    pub(crate) fn file(&mut self) -> &mut dyn Write {
+        match &mut self.destination {
+            Destination::Replacement(file) => file,
+            Destination::Stream(file) => file,
+        }
     }
 
     pub(crate) fn finish(self) -> anyhow::Result<()> {
-        let Some(temp) = &self.temp else { return Ok(()) };
-        let install = || {
-            self.file.sync_all()?;
-            if self.is_unnamed {
-                linkat(CWD, descriptor_path(&self.file), CWD, temp, AtFlags::SYMLINK_FOLLOW)?;
-            }
-            fs::rename(temp, &self.target)
-        };
-        let result = match install() {
-            // A rename cannot replace a file that is a mount point, such as a file mounted into a container. Overwrite
-            // it in place instead.
-            Err(error) if error.kind() == ErrorKind::ResourceBusy => {
-                File::open(temp).and_then(|temp| overwrite(&self.target, &temp, temp.metadata()?.len()))
-            }
-            result => result,
-        };
-        result.with_context(|| write_error(&self.target))
-    }
-}
-
-impl Drop for OutFile {
-    fn drop(&mut self) {
-        if let Some(temp) = &self.temp {
-            // This fails harmlessly after a successful `finish`, which has renamed the temporary file.
-            drop(fs::remove_file(temp));
+        match self.destination {
+            Destination::Replacement(file) => file.commit().with_context(|| write_error(&self.path)),
+            Destination::Stream(_) => Ok(()),
         }
     }
 }
 
-/// Creates a file without a name in the directory of `path`. Returns `None` if that is not possible, as on NFS.
-#[cfg(target_os = "linux")]
-fn create_unnamed(path: &Path, mode: u32) -> Option<File> {
-    use rustix::fs::{Mode, OFlags};
-
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
-    let file = File::from(rustix::fs::open(dir, flags, Mode::from_raw_mode(mode)).ok()?);
-    // `finish` gives the file a name by linking its path under /proc, so the file is usable only if that path exists.
-    descriptor_path(&file).exists().then_some(file)
-}
-
-#[cfg(not(target_os = "linux"))]
-fn create_unnamed(_path: &Path, _mode: u32) -> Option<File> {
-    None
-}
-
-fn descriptor_path(file: &File) -> PathBuf {
-    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
-}
-
-/// Overwrites a file in place. Space is allocated first, so that a full disk leaves the old contents intact.
-fn overwrite(path: &Path, mut content: impl Read, length: u64) -> io::Result<()> {
-    let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
-    allocate(&file, length)?;
-    io::copy(&mut content, &mut file)?;
-    file.set_len(length)?;
-    file.sync_all()
-}
-
-/// Allocates space for the first `length` bytes of a file. Keeps its position and its existing bytes.
-fn allocate(file: &File, length: u64) -> io::Result<()> {
-    #[cfg(target_os = "linux")]
-    match rustix::fs::fallocate(file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, length.max(1)) {
-        Err(rustix::io::Errno::OPNOTSUPP) => {}
-        result => return Ok(result?),
+/// Gives `file` the owner and group of the file that it replaces if possible, and its permissions if `access` says so.
+fn inherit(file: &File, replaced: &Metadata, access: Access) -> io::Result<()> {
+    // Only root can set the owner. If not even the group can be set, clear the group's permission bits, so that the old
+    // group's access does not pass to a different group.
+    let set_owner = |owner| fchown(file, owner, Some(replaced.gid())).is_ok();
+    let mask = if set_owner(Some(replaced.uid())) || set_owner(None) { 0o777 } else { 0o707 };
+    match access {
+        Access::Inherited => file.set_permissions(fs::Permissions::from_mode(replaced.mode() & mask)),
+        Access::OwnerOnly => Ok(()),
     }
-    pad(file, length, io::repeat(0))
-}
-
-/// Appends bytes from `padding` until a file has at least `length` bytes. If that fails, restores the old length.
-fn pad(mut file: &File, length: u64, padding: impl Read) -> io::Result<()> {
-    let position = file.stream_position()?;
-    let old_length = file.seek(SeekFrom::End(0))?;
-    let mut padding = padding.take(length.saturating_sub(old_length));
-    // Network file systems may report a full disk only when the file is synced.
-    let result = io::copy(&mut padding, &mut file).and_then(|_| file.sync_data());
-    if result.is_err() {
-        file.set_len(old_length)?;
-    }
-    file.seek(SeekFrom::Start(position))?;
-    result
 }
 
 fn write_error(path: &Path) -> String {
@@ -228,48 +148,6 @@ mod tests {
     }
 
     #[test]
-    fn works_without_unnamed_files() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("value");
-        fs::write(&path, "old").unwrap();
-        let write = |bytes: &[u8]| {
-            let mut out = OutFile::open(&path, Access::OwnerOnly, |_, _| None).unwrap();
-            out.file().write_all(bytes).unwrap();
-            assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "the temporary file has a name");
-            out
-        };
-
-        drop(write(b"half"));
-        assert_eq!(fs::read(&path).unwrap(), b"old");
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "a temporary file was left behind");
-
-        write(b"new").finish().unwrap();
-        assert_eq!(fs::read(&path).unwrap(), b"new");
-        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "a temporary file was left behind");
-    }
-
-    #[test]
-    fn padding_keeps_old_contents() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("value");
-        fs::write(&path, "old").unwrap();
-        let mut file = File::options().write(true).open(&path).unwrap();
-
-        // Reading a directory fails, so the padding stops half way, as it would on a full disk.
-        let failing = io::repeat(0).take(100_000).chain(File::open(dir.path()).unwrap());
-        assert!(pad(&file, 200_000, failing).is_err());
-        assert_eq!(fs::read(&path).unwrap(), b"old");
-
-        pad(&file, 2, io::repeat(0)).unwrap();
-        assert_eq!(fs::read(&path).unwrap(), b"old");
-        pad(&file, 5, io::repeat(0)).unwrap();
-        assert_eq!(fs::read(&path).unwrap(), b"old\0\0");
-        assert_eq!(file.stream_position().unwrap(), 0);
-    }
-
-    #[cfg(target_os = "linux")]
-    #[test]
     fn new_file_appears_only_when_finished() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("all.jsonl");
@@ -278,7 +156,7 @@ mod tests {
 
         let mut out = OutFile::create_private(&path).unwrap();
         out.file().write_all(b"new").unwrap();
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "a killed process would leave a file behind");
+        assert!(!path.exists());
         out.finish().unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"new");
         assert!(OutFile::create_private(&dir.path().join("none/all.jsonl")).is_err());
@@ -296,21 +174,6 @@ mod tests {
         }
     }
 
-    #[cfg(target_os = "linux")]
-    #[test]
-    fn overwrite_keeps_old_contents_when_allocation_fails() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("value");
-        fs::write(&path, "the old one").unwrap();
-
-        // This length exceeds any file size limit, so the allocation fails without using space.
-        assert!(overwrite(&path, &b"new"[..], u64::MAX).is_err());
-        assert_eq!(fs::read(&path).unwrap(), b"the old one");
-
-        overwrite(&path, &b"new"[..], 3).unwrap();
-        assert_eq!(fs::read(&path).unwrap(), b"new");
-    }
-
     #[test]
     fn keeps_permissions_and_old_contents_until_finished() {
         let dir = tempfile::tempdir().unwrap();
@@ -320,7 +183,9 @@ mod tests {
 
         let mut abandoned = OutFile::create_private(&path).unwrap();
         abandoned.file().write_all(b"half").unwrap();
-        assert_eq!(abandoned.file().metadata().unwrap().permissions().mode() & 0o777, 0o600);
+        for entry in fs::read_dir(dir.path()).unwrap() {
+            assert_eq!(entry.unwrap().metadata().unwrap().mode() & 0o777, 0o600);
+        }
         drop(abandoned);
         assert_eq!(fs::read(&path).unwrap(), b"old");
 

@@ -6,7 +6,11 @@
 
 pub mod coverage;
 pub mod env;
+#[cfg(feature = "server")]
+pub mod envelope;
 pub mod escape;
+#[cfg(feature = "server")]
+pub mod files;
 pub mod hash_map;
 #[cfg(feature = "server")]
 pub mod headroom;
@@ -15,5 +19,9 @@ pub mod limits;
 #[cfg(feature = "server")]
 pub mod log_limiter;
 pub mod meter;
+#[cfg(feature = "server")]
+pub mod state_file;
+#[cfg(feature = "server")]
+pub mod stored_fields;
 pub mod text;
 pub mod time_bounds;

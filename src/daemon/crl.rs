@@ -5,8 +5,8 @@
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
+use dynamomini_common::files::replace_file;
 use dynamomini_config::NodeConfig;
-use dynamomini_storage::replace_file;
 use dynamomini_transport::crl::{Crl, CrlError};
 use dynamomini_transport::{TlsError, TlsMaterial, crl};
 

@@ -5,9 +5,9 @@
 use std::path::Path;
 
 use anyhow::Context as _;
+use dynamomini_common::files::{read_file, remove_file, replace_file};
 use dynamomini_config::NodeConfig;
 use dynamomini_node::Founding;
-use dynamomini_storage::{read_file, remove_file, replace_file};
 
 /// The name of the token in the data directory.
 const TOKEN: &str = "founding.token";

@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use dynamomini_common::env::Env;
-use dynamomini_common::limits;
+use dynamomini_common::{files, limits};
 use dynamomini_config::merge::Inputs;
 use dynamomini_config::{ConfigError, HostChecks, NodeConfig, Problem, load_node};
 use dynamomini_membership::members::gossip::{Bootstrap, GossipParts};
@@ -242,13 +242,16 @@ fn reload_config(inputs: &Inputs, env: &Env) -> anyhow::Result<NodeConfig> {
 /// Creates the data directory if necessary, accessible only to the node's user, and locks it.
 fn lock_data_dir(path: &Path) -> anyhow::Result<Lock> {
     create_data_dir(path).with_context(|| format!("node.data_dir {}", path.display()))?;
-    Lock::acquire(&path.join(LOCK)).with_context(|| format!("cannot use node.data_dir {}", path.display()))
+    let describe = || format!("cannot use node.data_dir {}", path.display());
+    let lock = Lock::acquire(&path.join(LOCK)).with_context(describe)?;
+    files::remove_unfinished(path).with_context(describe)?;
+    Ok(lock)
 }
 
 fn create_data_dir(path: &Path) -> std::io::Result<()> {
-    dynamomini_storage::create_directory(path)?;
+    files::create_directory(path)?;
     // A node must start on a full disk too.
-    if let Err(error) = dynamomini_storage::exclude_from_git(path) {
+    if let Err(error) = files::exclude_from_git(path) {
         tracing::warn!(path = %path.display(), %error, "failed to write .gitignore in node.data_dir");
     }
     if is_open_to_others(path)? {

@@ -1,21 +1,20 @@
 //! Persistence of the layout, the catalog and this node's vote.
 //!
 //! The layout and the vote each have a file. The catalog is the last field of both, so it is
-//! written atomically with the layout that it belongs to. Older releases that do not support the catalog ignore this
-//! trailing field when they read a file, and omit it when they write a file. The catalog's quotas, keyspace
-//! events, out-of-date member and choices follow in the same way.
+//! written atomically with the layout that it belongs to. It is an [appended field](StoredFields), as are its quotas,
+//! keyspace events, out-of-date member and choices.
 
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use dynamomini_common::env::Env;
+use dynamomini_common::state_file::StateFile;
+use dynamomini_common::stored_fields::StoredFields;
 use dynamomini_model::types::Epoch;
 use dynamomini_placement::catalog::Catalog;
 use dynamomini_placement::layout::{Layout, Vote};
-use dynamomini_storage::StateFile;
 use dynamomini_wire::error::ServeError;
-use serde::de::DeserializeOwned;
 use serde::{Serialize, Serializer};
 
 /// The contents of the layout file.
@@ -36,9 +35,10 @@ pub(super) struct SavedLayout {
 
 impl SavedLayout {
     fn decode(body: &[u8]) -> Option<Self> {
-        let ((layout, was_member, copied, copied_in), rest) = postcard::take_from_bytes(body).ok()?;
-        let (catalog, rest) = take_optional(rest)?;
-        Some(Self { layout, was_member, copied, copied_in, catalog: with_trailers(catalog, rest)? })
+        let mut fields = StoredFields::new(body);
+        let (layout, was_member, copied, copied_in) = fields.required().ok()?;
+        let catalog = complete_catalog(fields.appended_or_default().ok()?, &mut fields).ok()?;
+        Some(Self { layout, was_member, copied, copied_in, catalog })
     }
 }
 
@@ -53,11 +53,10 @@ pub(super) struct SavedVote {
 
 impl SavedVote {
     fn decode(body: &[u8]) -> Option<Self> {
-        let (vote, rest) = postcard::take_from_bytes(body).ok()?;
-        let catalog = match take_optional::<Option<Catalog>>(rest)? {
-            (Some(catalog), rest) => Some(with_trailers(catalog, rest)?),
-            (None, _) => None,
-        };
+        let mut fields = StoredFields::new(body);
+        let vote = fields.required().ok()?;
+        let catalog: Option<Catalog> = fields.appended_or_default().ok()?;
+        let catalog = catalog.map(|catalog| complete_catalog(catalog, &mut fields)).transpose().ok()?;
         Some(Self { vote, catalog })
     }
 }
@@ -73,18 +72,13 @@ fn serialize_optional_catalog<S: Serializer>(catalog: &Option<Arc<Catalog>>, ser
         .serialize(serializer)
 }
 
-/// Decodes a value that the file of an older release lacks, and returns it with the bytes that follow.
-fn take_optional<T: DeserializeOwned + Default>(bytes: &[u8]) -> Option<(T, &[u8])> {
-    if bytes.is_empty() { Some((T::default(), bytes)) } else { postcard::take_from_bytes(bytes).ok() }
-}
-
 /// Completes a catalog with the fields that follow it.
-fn with_trailers(catalog: Catalog, rest: &[u8]) -> Option<Arc<Catalog>> {
-    let (quotas, rest) = take_optional(rest)?;
-    let (keyspace_events, rest) = take_optional(rest)?;
-    let (out_of_date, rest) = take_optional(rest)?;
-    let (choices, _) = take_optional(rest)?;
-    Some(Arc::new(Catalog { quotas, keyspace_events, out_of_date, choices, ..catalog }))
+fn complete_catalog(mut catalog: Catalog, fields: &mut StoredFields<'_>) -> postcard::Result<Arc<Catalog>> {
+    catalog.quotas = fields.appended_or_default()?;
+    catalog.keyspace_events = fields.appended_or_default()?;
+    catalog.out_of_date = fields.appended_or_default()?;
+    catalog.choices = fields.appended_or_default()?;
+    Ok(Arc::new(catalog))
 }
 
 /// The guard of the write lock. `save` takes ownership of the guard, and the lock stays held until the file is written,
@@ -157,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_compatible_with_releases_without_a_catalog() {
+    fn catalog_is_an_appended_field() {
         let keyspace_events = EventFlags::parse(b"Ex").unwrap();
         let out_of_date = Some(OutOfDate { member: NodeId(7), since: 4, is_returning: true });
         let one_copy = Change::Copies { namespace: Default::default(), n: 1 };

@@ -5,10 +5,10 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use dynamomini_common::state_file::StateFile;
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::types::NodeName;
 use dynamomini_placement::view::ClusterView;
-use dynamomini_storage::StateFile;
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::tasks::Task;
 use parking_lot::{Mutex, MutexGuard};

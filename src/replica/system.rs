@@ -5,6 +5,7 @@
 //! not. Comparing the local checkpoint with those copies reveals the rollback.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use dynamomini_common::stored_fields::StoredFields;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::{Bucket, Epoch, NodeId, PartitionId};
@@ -65,25 +66,30 @@ pub(super) fn own_checkpoint_key(node: NodeId) -> StorageKey {
     storage_key(node, b"past", b"")
 }
 
-/// Encodes the store's own checkpoint, followed by a byte which says that this release maintains the list of unvoted
-/// keys. Release 0.2.0 ignores that byte, and omits it when it records its own start after a downgrade. The last bytes are
-/// the fields that serde skips, in their order.
+/// Encodes the store's own checkpoint. The [appended fields](StoredFields) are a flag which says that the writer
+/// maintains the list of unvoted keys, and then the fields that serde skips, in their order.
 pub(super) fn encode_own_checkpoint(hash: &ClusterHash, own: OwnCheckpoint) -> Bytes {
     encode(hash, &(own, true, own.is_precaution, own.has_lost_store, own.redis_mapping))
 }
 
 /// Decodes the store's own checkpoint. Returns `None` if it is corrupt.
 pub(super) fn decode_own_checkpoint(hash: &ClusterHash, stored: &[u8]) -> Option<OwnCheckpoint> {
-    let is_precaution = decode::<(OwnCheckpoint, bool, bool)>(hash, stored).is_some_and(|(.., flag)| flag);
-    let (has_lost_store, redis_mapping) = decode::<(OwnCheckpoint, bool, bool, (bool, RedisMapping))>(hash, stored)
-        .map(|(.., fields)| fields)
-        .unwrap_or_default();
-    Some(OwnCheckpoint { is_precaution, has_lost_store, redis_mapping, ..decode(hash, stored)? })
+    decode_own_fields(hash, stored).map(|(own, _)| own)
 }
 
 /// Checks whether the process that stored this checkpoint has maintained the list of unvoted keys.
 pub(super) fn maintains_unvoted(hash: &ClusterHash, checkpoint: &[u8]) -> bool {
-    decode::<(OwnCheckpoint, bool)>(hash, checkpoint).is_some_and(|(_, maintains)| maintains)
+    decode_own_fields(hash, checkpoint).is_some_and(|(_, maintains_unvoted)| maintains_unvoted)
+}
+
+fn decode_own_fields(hash: &ClusterHash, stored: &[u8]) -> Option<(OwnCheckpoint, bool)> {
+    let mut fields = StoredFields::new(verify_checksum(hash, stored)?);
+    let mut own: OwnCheckpoint = fields.required().ok()?;
+    let maintains_unvoted = fields.appended_or_default().ok()?;
+    own.is_precaution = fields.appended_or_default().ok()?;
+    own.has_lost_store = fields.appended_or_default().ok()?;
+    own.redis_mapping = fields.appended_or_default().ok()?;
+    Some((own, maintains_unvoted))
 }
 
 /// Returns the key of a peer's last seen checkpoint.
@@ -154,8 +160,9 @@ pub(crate) fn encode_key_lists(hash: &ClusterHash, lists: &KeyLists) -> Bytes {
 pub(crate) fn decode_key_lists(hash: &ClusterHash, stored: &[u8]) -> Option<KeyLists> {
     let to_key = |(bucket, key): (u32, Vec<u8>)| StorageKey { bucket: Bucket(bucket), key: key.into() };
     let keys = |list: KeyList| list.map(|list| list.into_iter().map(to_key).collect());
-    // The second list is optional.
-    let (unvoted, corrupt) = decode(hash, stored).or_else(|| Some((decode(hash, stored)?, Some(Vec::new()))))?;
+    let mut fields = StoredFields::new(verify_checksum(hash, stored)?);
+    let unvoted = fields.required().ok()?;
+    let corrupt = fields.appended().ok()?.unwrap_or(Some(Vec::new()));
     Some(KeyLists { unvoted: keys(unvoted), corrupt: keys(corrupt) })
 }
 
@@ -264,7 +271,7 @@ mod tests {
             has_lost_store: false,
             redis_mapping: RedisMapping::Shared,
         };
-        assert!(!maintains_unvoted(&hash, &encode(&hash, &own)), "this is the format of 0.2.0");
+        assert!(!maintains_unvoted(&hash, &encode(&hash, &own)), "the appended fields are missing");
         let stored = encode_own_checkpoint(&hash, own);
         assert!(maintains_unvoted(&hash, &stored));
         assert_eq!(decode::<OwnCheckpoint>(&hash, &stored), Some(own));
@@ -281,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn single_fingerprint_from_older_release_decodes_as_list() {
+    fn single_fingerprint_decodes_as_list() {
         let hash = ClusterHash::new(&ClusterName::new("demo").unwrap());
         assert_eq!(decode_fingerprints(&hash, &encode(&hash, &u128::MAX)), Some(vec![u128::MAX]));
     }

@@ -11,9 +11,8 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
+use dynamomini_common::files::{read_file, remove_file, replace_file};
 use dynamomini_model::types::NodeName;
-
-use crate::files::{read_file, remove_file, replace_file};
 
 const AWAITED: &str = "awaited";
 const ABANDONED: &str = "abandoned";

@@ -36,7 +36,7 @@ pub(crate) struct SavedPosition {
     pub(crate) synced: bool,
     /// The boot ID of the machine, or the run ID of the Redis server. Empty if unknown.
     pub(crate) run_id: String,
-    /// Stored after the other fields, where release 0.2.0 ignores it.
+    /// Appended to the other fields. The position file may lack it.
     #[serde(skip)]
     pub(crate) lineage: Option<EpochLineage>,
 }

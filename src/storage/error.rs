@@ -3,11 +3,16 @@
 //! [`OpenError`] and [`Warning`] arise at startup. They are written for the operator and include a remedy.
 //! [`StoreError`] arises at run time and is handled by the replica.
 
-use std::fmt;
 use std::path::PathBuf;
+use std::{fmt, io};
 
 /// The error number of "Input/output error", which is the same on every Unix.
 pub(crate) const EIO: i32 = 5;
+
+/// Checks whether an error means that the disk is out of space.
+pub(crate) fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge)
+}
 
 /// An error from an operation on an open store.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -47,7 +52,7 @@ pub enum OpenError {
     File {
         path: PathBuf,
         /// The underlying I/O error.
-        error: std::io::Error,
+        error: io::Error,
     },
     /// Another process has the store open.
     #[error("{what} is in use by another process; stop that process, or give this node its own data directory")]

@@ -21,10 +21,8 @@ pub mod awaited;
 mod cache;
 mod config;
 mod embedded;
-pub mod envelope;
 mod epoch;
 mod error;
-mod files;
 mod health;
 pub mod limits;
 pub mod lock;
@@ -39,7 +37,6 @@ mod redis;
 mod scan_range;
 #[cfg(any(test, feature = "simulation"))]
 mod simulated;
-mod state_file;
 
 #[cfg(test)]
 pub(crate) mod contract;
@@ -49,13 +46,15 @@ use std::time::Duration;
 use bytes::Bytes;
 pub use config::{Durability, RedisConfig, RedisSecrets, RedisTls, RedisTlsIdentity, StoreConfig};
 use dynamomini_common::env::Env;
+pub use dynamomini_common::envelope;
+pub use dynamomini_common::files::{read_file, remove_file, replace_file};
+pub use dynamomini_common::state_file::StateFile;
 use dynamomini_model::capacity::ResourceUsage;
 use dynamomini_model::types::{Bucket, ClusterName, Epoch, NodeName, Partitions};
 pub use embedded::loss::{accept_loss, has_lost_records};
 pub use embedded::{Embedded, EmbeddedOptions, check_embedded_store};
 pub use epoch::EpochLineage;
 pub use error::{OpenError, StoreError, Warning};
-pub use files::{create_directory, exclude_from_git, read_file, remove_file, replace_file};
 use futures_util::future::BoxFuture;
 pub use health::Health;
 pub use memory::{Memory, MemorySnapshot};
@@ -73,7 +72,6 @@ pub use simulated::Disk;
 pub use simulated::DiskFaults;
 #[cfg(any(test, feature = "simulation"))]
 pub use simulated::DiskSnapshot;
-pub use state_file::StateFile;
 
 /// The full key of a record: its bucket and its key within the bucket.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

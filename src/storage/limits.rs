@@ -104,11 +104,6 @@ pub const REDIS_BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Maximum size of the file in which a node records its store's position.
 pub const STORE_POSITION_FILE_MAX: u64 = 4 * 1024;
 
-// Gossip transport and keys.
-
-/// Maximum size of the files that store the members, their certificates and the gossip keys.
-pub const MEMBERS_FILE_MAX: u64 = 64 * 1024 * 1024;
-
 const _: () = assert!(STORE_CACHED_VALUE_MAX <= RECORD_MAX, "the cache limit must not exceed the record limit");
 const _: () = assert!(
     STORE_OPENING_FILES as u64 * (STORE_FILE_MAX / STORE_SURVIVOR_FRAME_MIN + 2) < STORE_OPENING_FRAMES,

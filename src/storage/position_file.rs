@@ -7,11 +7,14 @@ use std::io;
 use std::io::Write;
 use std::path::PathBuf;
 
+use dynamomini_common::envelope;
+use dynamomini_common::files::{read_file, replace_file};
+use dynamomini_common::stored_fields::StoredFields;
 use dynamomini_model::hash::ClusterHash;
 
 use crate::epoch::SavedPosition;
-use crate::files::{is_full, read_file, replace_file};
-use crate::{envelope, limits};
+use crate::error::is_full;
+use crate::limits;
 
 /// The path of a position file, which may not exist yet.
 #[derive(Debug, Clone)]
@@ -90,8 +93,9 @@ pub(crate) fn encode(saved: &SavedPosition, hash: &ClusterHash) -> io::Result<Ve
 }
 
 fn decode(bytes: &[u8], hash: &ClusterHash) -> Option<SavedPosition> {
-    let (saved, rest) = postcard::take_from_bytes(envelope::body(MAGIC, bytes, checksum(hash))?).ok()?;
-    Some(SavedPosition { lineage: postcard::from_bytes(rest).ok(), ..saved })
+    let mut fields = StoredFields::new(envelope::body(MAGIC, bytes, checksum(hash))?);
+    let saved = fields.required().ok()?;
+    Some(SavedPosition { lineage: fields.appended().ok()?, ..saved })
 }
 
 fn checksum(hash: &ClusterHash) -> impl Fn(&[u8]) -> [u8; 8] {

@@ -2,26 +2,20 @@
 //! the number of nodes, and later runs use it to restart the cluster.
 
 use std::fs;
-use std::fs::File;
-use std::io::{ErrorKind, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail};
-use dynamomini_common::text;
-use dynamomini_storage::exclude_from_git;
+use dynamomini_common::files::{exclude_from_git, is_unfinished, replace_file};
 use dynamomini_storage::lock::{Lock, LockError};
 use serde::{Deserialize, Serialize};
 
 use crate::dev::{ClusterOptions, Storage};
-use crate::limits;
 
 /// The spec file, which also marks the directory as a dev cluster.
 const SPEC: &str = "dev.json";
 /// The lock file that a running `dev` holds.
 pub(super) const LOCK: &str = "dev.lock";
-/// The temporary name of [`SPEC`] while it is being written.
-const SPEC_TEMP: &str = "dev.draft";
 /// The format version of [`SPEC`].
 const FORMAT: u32 = 1;
 
@@ -189,7 +183,7 @@ fn reject_unrelated_files(root: &Path) -> anyhow::Result<()> {
     for entry in fs::read_dir(root).with_context(|| root.display().to_string())? {
         let name = entry?.file_name();
         // An interrupted first start leaves only these files.
-        if name != LOCK && name != SPEC_TEMP && name != ".gitignore" {
+        if name != LOCK && name != ".gitignore" && !is_unfinished(&name) {
             bail!(
                 "{} is not a dev cluster and is not empty (it contains {}); choose a new or empty directory with \
                  --dir",
@@ -215,7 +209,7 @@ fn lock(root: &Path) -> anyhow::Result<Lock> {
 
 fn read(root: &Path) -> anyhow::Result<Option<Spec>> {
     let path = root.join(SPEC);
-    let text = match text::read_file(&path, limits::CONFIG_FILE_MAX) {
+    let text = match fs::read_to_string(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error).with_context(|| path.display().to_string()),
@@ -230,12 +224,7 @@ fn read(root: &Path) -> anyhow::Result<Option<Spec>> {
 
 /// Replaces a file atomically. Only the owner can read it, because settings may include a password.
 pub(super) fn write_atomically(path: &Path, text: &str) -> anyhow::Result<()> {
-    let path_text = || path.display().to_string();
-    let temp = path.with_extension("draft");
-    let mut file =
-        File::options().write(true).create(true).truncate(true).mode(0o600).open(&temp).with_context(path_text)?;
-    file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).with_context(path_text)?;
-    fs::rename(&temp, path).with_context(path_text)
+    replace_file(path, text.as_bytes()).with_context(|| path.display().to_string())
 }
 
 /// Removes a file if it exists.

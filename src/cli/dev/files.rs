@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use dynamomini_common::files::create_directory;
 use dynamomini_common::limits;
 use dynamomini_config::redis::RedisEndpoint;
 use dynamomini_config::settings::NODE;
 use dynamomini_config::value::Value;
 use dynamomini_model::types::{ClusterName, NodeName};
 use dynamomini_node::admin;
-use dynamomini_storage::create_directory;
 use dynamomini_transport::TlsFiles;
 use dynamomini_transport::certs::{Authority, Subject, authority};
 use serde::{Deserialize, Serialize};

@@ -8,9 +8,9 @@ use std::path::Path;
 
 use anyhow::{Context as _, anyhow, bail};
 use dynamomini_common::env::Env;
+use dynamomini_common::files::{create_directory, exclude_from_git};
 use dynamomini_common::text;
 use dynamomini_model::types::NodeName;
-use dynamomini_storage::{create_directory, exclude_from_git};
 use dynamomini_transport::certs::authority::{Algorithm, CA_CERT};
 use dynamomini_transport::certs::{Authority, Subject, store};
 use ring::digest;

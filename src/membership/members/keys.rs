@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use dynamomini_common::env::Env;
+use dynamomini_common::files;
 use dynamomini_transport::EndpointKeys;
 
 const FILE: &str = "endpoint.keys";
@@ -64,7 +65,7 @@ fn decode(bytes: &[u8]) -> io::Result<EndpointKeys> {
 
 fn create(path: &Path, env: &Env) -> io::Result<EndpointKeys> {
     let keys = EndpointKeys::generate(env);
-    dynamomini_storage::replace_file(path, &[keys.reset.as_slice(), &keys.connection_id].concat())?;
+    files::replace_file(path, &[keys.reset.as_slice(), &keys.connection_id].concat())?;
     Ok(keys)
 }
 

@@ -28,7 +28,7 @@ use crate::embedded::space::{BatchEffect, ReclaimStep};
 use crate::embedded::survivor_file::Relocated;
 use crate::embedded::{format, key_file, loss};
 use crate::epoch::{BatchTrailer, EpochLineage, SavedPosition, StoragePosition};
-use crate::files::is_full;
+use crate::error::is_full;
 use crate::health::{Fault, HealthMonitor};
 use crate::prefetch::Extent;
 use crate::{

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use dynamomini_common::files::{create_directory, remove_file};
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
 use crate::embedded::format::{BLOCK, checksum};
 use crate::error::EIO;
-use crate::files::{create_directory, remove_file};
 use crate::limits;
 use crate::position_file::PositionFile;
 

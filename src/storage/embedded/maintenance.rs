@@ -17,7 +17,7 @@ use crate::embedded::index::Index;
 use crate::embedded::log::{CurrentFile, Log};
 use crate::embedded::walk::{Evidence, ExpectedFrames};
 use crate::embedded::{key_file, preallocation};
-use crate::files::is_full;
+use crate::error::is_full;
 use crate::health::Fault;
 use crate::limits;
 

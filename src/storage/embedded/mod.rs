@@ -55,6 +55,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use dynamomini_common::env::{Env, IoPool, StopOnDrop};
+use dynamomini_common::files::{create_directory, remove_unfinished};
 use dynamomini_model::capacity::ResourceUsage;
 use dynamomini_model::types::{Bucket, Epoch, Partitions};
 use tokio::time::{Interval, MissedTickBehavior};
@@ -63,7 +64,7 @@ use crate::embedded::core::{EngineCore, FrameBatch};
 use crate::embedded::disk::Directory;
 use crate::embedded::open::OpenParams;
 use crate::epoch::EpochLineage;
-use crate::files::{create_directory, is_full};
+use crate::error::is_full;
 use crate::memory_limit::{MemoryProbe, MemoryReport, MemoryState};
 use crate::position_file::PositionFile;
 use crate::prefetch::Extent;
@@ -404,6 +405,7 @@ fn open_directory(
     create_directory(directory).map_err(failed)?;
     // Lock first, so that two processes never share the log or the position file.
     let lock = Some(open::lock(directory)?);
+    remove_unfinished(directory).map_err(failed)?;
     #[cfg(feature = "fjall-migration")]
     let migration_warning = migration::migrate(directory, &identity, &env)?;
     #[cfg(not(feature = "fjall-migration"))]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::embedded::disk::{Disk, DiskFile};
-use crate::files::is_full;
+use crate::error::is_full;
 use crate::health::ErrorLog;
 
 /// A disk or a file whose reads, writes and syncs add their errors to a log.

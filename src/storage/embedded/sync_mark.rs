@@ -9,9 +9,10 @@ use std::io;
 use std::io::ErrorKind;
 use std::sync::Arc;
 
+use dynamomini_common::envelope;
+
 use crate::embedded::disk::{Disk, DiskFile};
 use crate::embedded::format;
-use crate::envelope;
 
 pub(crate) const FILE_NAME: &str = "synced.mark";
 const MAGIC: &[u8; 8] = b"DMMARK01";

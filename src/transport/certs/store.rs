@@ -1,16 +1,13 @@
 //! Stores keys and certificates on disk. Each file is written atomically, and keys are created with mode 0600.
 
-use std::fs::OpenOptions;
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::{fs, io};
+
+use dynamomini_common::files::{AtomicFile, PRIVATE};
 
 use crate::certs::{CertsError, files};
 
-const LOG_TARGET: &str = "dynamomini::net::certs::store";
-
-const PRIVATE: u32 = 0o600;
 const PUBLIC: u32 = 0o644;
 
 /// Reads a certificate file.
@@ -41,12 +38,12 @@ pub fn write_pair(cert: (&Path, &str), key: (&Path, &str), force: bool) -> Resul
 
     // Write both temporary files before replacing either target, so that a full disk cannot leave a mismatched key and
     // certificate.
-    let key = TempFile::write(key.0, key.1, PRIVATE)?;
-    let cert = TempFile::write(cert.0, cert.1, PUBLIC)?;
+    let key_file = prepare(key.0, key.1, PRIVATE)?;
+    let cert_file = prepare(cert.0, cert.1, PUBLIC)?;
 
     // Install the key first: a certificate without its key is useless and would have to be reissued.
-    key.persist(force)?;
-    cert.persist(force)
+    install(key_file, key.0, force)?;
+    install(cert_file, cert.0, force)
 }
 
 /// Writes a certificate.
@@ -54,7 +51,7 @@ pub fn write_pair(cert: (&Path, &str), key: (&Path, &str), force: bool) -> Resul
 /// # Errors
 /// [`CertsError::Exists`] unless `force` is set, or [`CertsError::File`] if the directory is not writable.
 pub fn write_public(path: &Path, text: &str, force: bool) -> Result<(), CertsError> {
-    TempFile::write(path, text, PUBLIC)?.persist(force)
+    install(prepare(path, text, PUBLIC)?, path, force)
 }
 
 /// Writes a key that only its owner can read.
@@ -62,7 +59,7 @@ pub fn write_public(path: &Path, text: &str, force: bool) -> Result<(), CertsErr
 /// # Errors
 /// [`CertsError::Exists`] unless `force` is set, or [`CertsError::File`] if the directory is not writable.
 pub fn write_private(path: &Path, text: &str, force: bool) -> Result<(), CertsError> {
-    TempFile::write(path, text, PRIVATE)?.persist(force)
+    install(prepare(path, text, PRIVATE)?, path, force)
 }
 
 fn write_error(path: &Path, error: &io::Error) -> CertsError {
@@ -74,56 +71,24 @@ fn write_error(path: &Path, error: &io::Error) -> CertsError {
     CertsError::file(path, format!("failed to write the file: {error}"), fix)
 }
 
-fn parent_dir(path: &Path) -> &Path {
-    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
-/// A temporary file next to its target, removed on drop.
-struct TempFile<'a> {
-    path: PathBuf,
-    target: &'a Path,
-}
-
-impl<'a> TempFile<'a> {
-    fn write(target: &'a Path, text: &str, mode: u32) -> Result<Self, CertsError> {
-        let to_error = |error| write_error(target, &error);
-        let path = target.with_added_extension(format!("draft-{}", std::process::id()));
-        fs::create_dir_all(parent_dir(target)).map_err(to_error)?;
-
-        // A killed process with the same PID may have left a stale temporary file.
-        match fs::remove_file(&path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(to_error(error)),
-            _ => {}
+/// Writes a file under a temporary name, and creates its directory if necessary.
+fn prepare(path: &Path, text: &str, mode: u32) -> Result<AtomicFile, CertsError> {
+    let write = || -> io::Result<AtomicFile> {
+        if let Some(directory) = path.parent() {
+            fs::create_dir_all(directory)?;
         }
-
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&path).map_err(to_error)?;
-        let temp = Self { path, target };
-        file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).map_err(to_error)?;
-        Ok(temp)
-    }
-
-    fn persist(self, force: bool) -> Result<(), CertsError> {
-        // A hard link fails if the target exists, so even a file created concurrently is not overwritten.
-        let installed =
-            if force { fs::rename(&self.path, self.target) } else { fs::hard_link(&self.path, self.target) };
-        let synced = installed.and_then(|()| fs::File::open(parent_dir(self.target))?.sync_all());
-        synced.map_err(|error| write_error(self.target, &error))
-    }
+        let mut file = AtomicFile::create(path, mode)?;
+        file.write_all(text.as_bytes())?;
+        // A network file system may report a full disk only now.
+        file.file().sync_all()?;
+        Ok(file)
+    };
+    write().map_err(|error| write_error(path, &error))
 }
 
-impl Drop for TempFile<'_> {
-    fn drop(&mut self) {
-        match fs::remove_file(&self.path) {
-            // After a rename there is nothing left to remove.
-            Err(error) if error.kind() != ErrorKind::NotFound => {
-                tracing::warn!(
-                    target: LOG_TARGET, file = %self.path.display(), %error,
-                    "failed to remove a temporary file"
-                );
-            }
-            _ => {}
-        }
-    }
+fn install(file: AtomicFile, path: &Path, force: bool) -> Result<(), CertsError> {
+    let installed = if force { file.commit() } else { file.commit_new() };
+    installed.map_err(|error| write_error(path, &error))
 }
 
 #[cfg(test)]

@@ -4,13 +4,18 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use dynamomini_common::env::Env;
 use ring::digest;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::{envelope, limits};
+use crate::env::Env;
+use crate::envelope;
+use crate::files::{read_file, remove_file, replace_file};
 
+const LOG_TARGET: &str = "dynamomini::common::state_file";
+
+/// The maximum size of a state file. The largest one holds the members and their certificates.
+const FILE_MAX: u64 = 64 * 1024 * 1024;
 const CHECKSUM: usize = 32;
 
 /// A state file. Without a path, saving does nothing and loading finds nothing.
@@ -43,7 +48,7 @@ impl StateFile {
     pub fn check_version(&self) -> io::Result<()> {
         let Some(path) = &self.path else { return Ok(()) };
         let (name, version) = self.magic.split_at(self.magic.len() - 1);
-        let bytes = crate::read_file(path, limits::MEMBERS_FILE_MAX)?.unwrap_or_default();
+        let bytes = read_file(path, FILE_MAX)?.unwrap_or_default();
 
         match bytes.strip_prefix(name) {
             Some(rest) if !rest.starts_with(version) => {
@@ -80,8 +85,8 @@ impl StateFile {
             }
         }
 
-        crate::replace_file(path, &envelope::wrap(self.magic, body, |body| self.checksum(body)))?;
-        if self.keeps_previous { Ok(()) } else { crate::remove_file(&old) }
+        replace_file(path, &envelope::wrap(self.magic, body, |body| self.checksum(body)))?;
+        if self.keeps_previous { Ok(()) } else { remove_file(&old) }
     }
 
     /// Like [`StateFile::load`], but deserializes the content.
@@ -103,10 +108,13 @@ impl StateFile {
         let previous = self.keeps_previous.then(|| current.with_added_extension("old"));
 
         for path in std::iter::once(current.clone()).chain(previous) {
-            let Some(bytes) = crate::read_file(&path, limits::MEMBERS_FILE_MAX)? else { continue };
+            let Some(bytes) = read_file(&path, FILE_MAX)? else { continue };
             if let Some(content) = envelope::body(self.magic, &bytes, |body| self.checksum(body)).and_then(&decode) {
                 if is_corrupt {
-                    tracing::warn!(file = %current.display(), "state file is corrupt; using its previous version");
+                    tracing::warn!(
+                        target: LOG_TARGET, file = %current.display(),
+                        "state file is corrupt; using its previous version"
+                    );
                 }
                 return Ok(Some(content));
             }
@@ -116,13 +124,17 @@ impl StateFile {
                 let renamed_to = path.with_added_extension("damaged");
                 fs::rename(&path, &renamed_to)?;
                 tracing::error!(
-                    file = %path.display(), renamed_to = %renamed_to.display(), "state file is corrupt or has an unsupported format; renamed it"
+                    target: LOG_TARGET, file = %path.display(), renamed_to = %renamed_to.display(),
+                    "state file is corrupt or has an unsupported format; renamed it"
                 );
             }
         }
 
         if is_corrupt {
-            tracing::error!(file = %current.display(), "state file is corrupt and has no valid previous version; starting with empty state");
+            tracing::error!(
+                target: LOG_TARGET, file = %current.display(),
+                "state file is corrupt and has no valid previous version; starting with empty state"
+            );
         }
         Ok(None)
     }

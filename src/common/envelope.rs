@@ -1,6 +1,6 @@
 //! The common format of a node's small files: a magic number, a checksum and a body.
 //!
-//! The file formats that have been released use different checksum algorithms, so the caller supplies the checksum
+//! The files use different checksum algorithms, so the caller supplies the checksum
 //! function.
 
 /// Encodes a file with the given body.
