@@ -3,12 +3,11 @@
 //! A corrupt backup affects only the incremental backups that build on it.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use anyhow::{Context as _, anyhow, bail};
-use dynamomini_common::text;
+use dynamomini_common::files;
 
 use crate::data_file::Corruption;
 use crate::{MANIFEST_FILE, Manifest, limits};
@@ -180,10 +179,9 @@ pub(super) fn data_files(path: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Reads a backup's manifest. Returns `None` if the backup was interrupted before it wrote anything.
 fn read_manifest(path: &Path) -> anyhow::Result<Option<Manifest>> {
-    match text::read_file(&path.join(MANIFEST_FILE), limits::BACKUP_MANIFEST_MAX) {
-        Ok(text) => Ok(Some(Manifest::decode(text.as_bytes())?)),
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error.into()),
-        Err(_) if data_files(path)?.is_empty() => Ok(None),
-        Err(_) => bail!("the manifest is missing"),
+    match files::read_file(&path.join(MANIFEST_FILE), limits::BACKUP_MANIFEST_MAX)? {
+        Some(bytes) => Ok(Some(Manifest::decode(&bytes)?)),
+        None if data_files(path)?.is_empty() => Ok(None),
+        None => bail!("the manifest is missing"),
     }
 }

@@ -6,16 +6,20 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail};
 use dynamomini_collections::rdb::DumpVersion;
-use dynamomini_common::text::Utf8Reader;
+use encoding_rs_io::DecodeReaderBytesBuilder;
 use flate2::read::MultiGzDecoder;
 
 use crate::format;
-use crate::format::GZIP_MAGIC;
 use crate::json_objects::JsonObjects;
 
 /// The number of bytes from which the format is detected.
 const SAMPLE_LEN: u64 = 4096;
 const BUFFER_LEN: usize = 64 * 1024;
+const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
+
+const SUPPORTED_FORMATS: &str = "expected JSON objects such as {\"key\": \"k\", \"value\": \"v\"}, one per line or in an \
+                                 array, or a Redis dump (RDB); JSON must be UTF-8, or UTF-16 with a byte order mark, and \
+                                 the only supported compression is gzip; to read a backup, use `dynamomini backup restore`";
 
 /// An input whose format has been detected.
 pub struct Source {
@@ -56,18 +60,14 @@ impl Source {
         if DumpVersion::from_header(&sample).is_some() {
             return Ok(Self { name, content: Content::Dump(Box::new(BufReader::with_capacity(BUFFER_LEN, input))) });
         }
-        if let Some(description) = format::unsupported_binary(&sample) {
-            bail!("{name} is {description}");
-        }
 
-        input = Box::new(Utf8Reader::new(input).with_context(read_error)?);
-        match format::json_layout(&peek(&mut input).with_context(read_error)?) {
-            Ok(layout) => {
-                let objects = JsonObjects::new(Box::new(BufReader::with_capacity(BUFFER_LEN, input)), layout);
-                Ok(Self { name, content: Content::Json(objects) })
-            }
-            Err(description) => bail!("{name} is {description}"),
-        }
+        // UTF-8 passes through unchanged, so that an invalid byte fails its object instead of being replaced.
+        input = Box::new(DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(input));
+        let Some(layout) = format::json_layout(&peek(&mut input).with_context(read_error)?) else {
+            bail!("{name} has an unsupported format; {SUPPORTED_FORMATS}");
+        };
+        let objects = JsonObjects::new(Box::new(BufReader::with_capacity(BUFFER_LEN, input)), layout);
+        Ok(Self { name, content: Content::Json(objects) })
     }
 }
 

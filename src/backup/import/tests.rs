@@ -1,5 +1,5 @@
 //! Tests the parsing of import files. Every supported JSON layout, compression and text encoding must yield the same
-//! keys. An unsupported format must be identified in the error, and no input may cause a panic.
+//! keys. An unsupported format must be rejected as a whole, and no input may cause a panic.
 
 use std::io::{Cursor, Read, Write};
 
@@ -74,29 +74,42 @@ fn reads_gzip_with_several_members() {
 }
 
 #[test]
-fn names_unsupported_formats() {
-    let tar = [&b"all.jsonl"[..], &[0; 248], b"ustar"].concat();
-    let cases: [(&[u8], &str); 14] = [
-        (b"key,value\na,1\n", "(CSV)"),
-        (b"\xef\xbb\xbfREGION;VALUE\r\n", "(CSV)"),
-        (b"\xff\xfek\0\t\0v\0", "(TSV)"),
-        (b"<?xml version", "XML"),
-        (b"[[\"a\",\"1\"]]", "elements are not objects"),
-        (b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$7\r\n{\"a\":1}\r\n", "append-only"),
-        (b"#TS:1700000000\r\n*2\r\n", "append-only"),
-        (b"file appendonly.aof.1.base.rdb seq 1 type b\n", "append-only"),
-        (AOF_BASE, "append-only"),
-        (b"\x28\xb5\x2f\xfd", "zstd"),
-        (b"DMBACKUP\x01\0\0\0", "backup restore"),
-        (&tar, "tar archive"),
-        (&[0; 100], "binary data"),
-        (b"Verbose prose", "text in an unknown format"),
+fn rejects_unsupported_formats() {
+    let tar = [&b"all.jsonl"[..], &[0; 248], b"ustar\n{\"key\":\"a\",\"value\":\"1\"}"].concat();
+    let unmarked = |to_bytes: fn(u16) -> [u8; 2]| -> Vec<u8> {
+        r#"{"key":"a","value":"1"}"#.encode_utf16().flat_map(to_bytes).collect()
+    };
+    let cases: [&[u8]; 15] = [
+        b"key,value\na,1\n",
+        b"\xef\xbb\xbfREGION;VALUE\r\n",
+        b"\xff\xfek\0\t\0v\0",
+        b"<?xml version",
+        b"[[\"a\",\"1\"]]",
+        b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$7\r\n{\"a\":1}\r\n",
+        b"#TS:1700000000\r\n*2\r\n",
+        b"file appendonly.aof.1.base.rdb seq 1 type b\n",
+        b"\x28\xb5\x2f\xfd",
+        b"DMBACKUP\x01\0\0\0",
+        &tar,
+        &[0; 100],
+        b"Verbose prose",
+        &unmarked(u16::to_le_bytes),
+        &unmarked(u16::to_be_bytes),
     ];
-    for (bytes, expected) in cases {
+    for bytes in cases {
         for error in [error(bytes), error(gzip(bytes))] {
-            assert!(error.contains(expected), "expected {expected:?} in {error:?}");
+            assert!(error.starts_with("input has an unsupported format; expected JSON"), "{error}");
         }
     }
+    for error in [error(AOF_BASE), error(gzip(AOF_BASE))] {
+        assert!(error.contains("append-only"), "{error}");
+    }
+}
+
+#[test]
+fn invalid_utf8_after_byte_order_mark_is_not_replaced() {
+    let outcomes = read(b"\xef\xbb\xbf{\"key\":\"gr\xf6\xdfe\",\"value\":\"1\"}").unwrap();
+    assert!(outcomes[0].as_ref().unwrap_err().contains("not UTF-8"), "{outcomes:?}");
 }
 
 #[test]

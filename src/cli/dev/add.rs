@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use dynamomini_client::Client;
-use dynamomini_common::{limits, text};
+use dynamomini_common::limits;
 use dynamomini_config::client::DEV_CLIENT_FILE;
 use dynamomini_model::types::Zone;
 use dynamomini_placement::layout::{Change, Role};
@@ -74,7 +74,7 @@ impl Args {
     async fn add(&self, context: &Context, paths: &ClusterPaths) -> anyhow::Result<()> {
         check_running(paths)?;
         let entry = self.request_node(paths).await?;
-        let text = text::read_file(&paths.cluster_json(), limits::CONFIG_FILE_MAX).context("cluster.json")?;
+        let text = fs::read_to_string(paths.cluster_json()).context("cluster.json")?;
         let file: ClusterFile = serde_json::from_str(&text).context("cluster.json")?;
         let identity = files::admin(paths);
         let client =
