@@ -20,6 +20,9 @@ use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 
+use procfs_core::process::StatM;
+use procfs_core::{FromRead, Meminfo, ProcessCGroup, ProcessCGroups};
+
 const TIGHT_PERCENT: u64 = 60;
 const EVICTION_PERCENT: u64 = 65;
 const CACHE_PERCENT: u64 = 70;
@@ -171,7 +174,7 @@ impl MemoryProbe {
     /// physical memory. It is read for every measurement, so a changed cgroup limit takes effect without a restart.
     /// Only Linux is supported.
     pub fn system(configured_limit: Option<u64>) -> Self {
-        Self::new(move || measure(configured_limit, read_kernel_file))
+        Self::new(move || measure(configured_limit))
     }
 
     /// Takes a measurement. Returns `None` if the operating system does not provide one.
@@ -186,36 +189,41 @@ impl fmt::Debug for MemoryProbe {
     }
 }
 
-fn measure(configured_limit: Option<u64>, read: impl Fn(&Path) -> Option<String>) -> Option<MemoryUsage> {
-    let field = |file: &str, name: &str| {
-        let text = read(Path::new(file))?;
-        let kib = text.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?;
-        kib.parse::<u64>().ok()?.checked_mul(1024)
-    };
-    let used = field("/proc/self/status", "RssAnon:")?;
-    let limits = [configured_limit, cgroup_limit(&read), field("/proc/meminfo", "MemTotal:")];
-    Some(MemoryUsage { used, limit: limits.into_iter().flatten().min()? })
+fn measure(configured_limit: Option<u64>) -> Option<MemoryUsage> {
+    // This is `RssAnon` of /proc/self/status, which costs much more to read.
+    let pages = StatM::from_file("/proc/self/statm").ok()?;
+    let used = pages.resident.saturating_sub(pages.shared).saturating_mul(rustix::param::page_size() as u64);
+    let physical = Meminfo::from_file("/proc/meminfo").ok().map(|memory| memory.mem_total);
+    Some(MemoryUsage { used, limit: smallest_limit(configured_limit, physical, &read_kernel_file)? })
+}
+
+fn smallest_limit(
+    configured: Option<u64>,
+    physical: Option<u64>,
+    read: &impl Fn(&Path) -> Option<String>,
+) -> Option<u64> {
+    [configured, cgroup_limit(read), physical].into_iter().flatten().min()
 }
 
 /// Returns the smallest memory limit of the process's cgroup and its ancestors, for cgroup v1 or v2.
 fn cgroup_limit(read: &impl Fn(&Path) -> Option<String>) -> Option<u64> {
-    let limit_of = |line: &str| {
-        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-        let (mount, files): (_, &[_]) = match controllers {
+    let limit_of = |cgroup: ProcessCGroup| {
+        let (mount, files): (_, &[_]) = match cgroup.controllers.as_slice() {
             // A process above `memory.high` is not killed, but it is throttled too much to serve requests.
-            "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
-            _ if controllers.split(',').any(|name| name == "memory") => {
+            [] => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
+            controllers if controllers.iter().any(|name| name == "memory") => {
                 ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
             }
             _ => return None,
         };
         // Skip missing directories, because a container may have its own cgroup mounted as the root. The value "max"
         // (no limit) is skipped too, because it does not parse as a number.
-        let groups = Path::new(path.trim_start_matches('/')).ancestors();
+        let groups = Path::new(cgroup.pathname.trim_start_matches('/')).ancestors();
         let paths = groups.flat_map(|group| files.iter().map(move |file| Path::new(mount).join(group).join(file)));
         paths.filter_map(|path| read(&path)?.trim().parse::<u64>().ok()).min()
     };
-    read(Path::new("/proc/self/cgroup"))?.lines().filter_map(limit_of).min()
+    let cgroups = ProcessCGroups::from_read(read(Path::new("/proc/self/cgroup"))?.as_bytes()).ok()?;
+    cgroups.into_iter().filter_map(limit_of).min()
 }
 
 /// Reads a file in `/proc` or `/sys`. Such a file reports no size, so `fs::read_to_string` would read it in many small
@@ -232,15 +240,11 @@ mod tests {
     use super::*;
 
     fn limit(configured: Option<u64>, files: &[(&str, &str)]) -> u64 {
-        let base =
-            [("/proc/self/status", "VmRSS:\t 9 kB\nRssAnon:\t 2 kB\n"), ("/proc/meminfo", "MemTotal: 1000 kB\n")];
         let read = |path: &Path| {
-            let file = base.iter().chain(files).find(|(name, _)| Path::new(name) == path);
+            let file = files.iter().find(|(name, _)| Path::new(name) == path);
             file.map(|(_, text)| (*text).to_owned())
         };
-        let usage = measure(configured, read).unwrap();
-        assert_eq!(usage.used, 2_048);
-        usage.limit
+        smallest_limit(configured, Some(1_024_000), &read).unwrap()
     }
 
     #[test]

@@ -7,10 +7,9 @@ use std::fs;
 use std::path::Path;
 
 use dynamomini_bench::random;
-use dynamomini_common::text;
+use procfs_core::FromRead;
+use procfs_core::process::Stat;
 use serde::Deserialize;
-
-use crate::limits;
 
 /// The file that `dev` maintains while its cluster is running.
 const CLUSTER_FILE: &str = "cluster.json";
@@ -52,7 +51,7 @@ pub(super) struct ResourceUsage {
 /// Returns the local processes of the dev cluster that a client configuration belongs to.
 pub(super) fn dev_cluster_processes(client_config: &Path) -> Vec<NodeProcess> {
     let file = client_config.with_file_name(CLUSTER_FILE);
-    let Ok(text) = text::read_file(&file, limits::CONFIG_FILE_MAX) else { return Vec::new() };
+    let Ok(text) = fs::read_to_string(&file) else { return Vec::new() };
     let cluster = match serde_json::from_str::<DevClusterFile>(&text) {
         Ok(cluster) => cluster,
         Err(error) => {
@@ -68,7 +67,7 @@ pub(super) fn dev_cluster_processes(client_config: &Path) -> Vec<NodeProcess> {
 }
 
 fn find(node: &str, pid: u32) -> Option<NodeProcess> {
-    let Stat { program, started, .. } = stat(pid)?;
+    let Stat { comm: program, starttime: started, .. } = stat(pid)?;
     // This executable may have been renamed, so accept its current name too.
     let is_expected = PROGRAMS.contains(&program.as_str()) || current().is_some_and(|own| own.program == program);
     is_expected.then(|| NodeProcess { node: node.to_owned(), program, pid, started })
@@ -76,61 +75,26 @@ fn find(node: &str, pid: u32) -> Option<NodeProcess> {
 
 pub(super) fn current() -> Option<NodeProcess> {
     let pid = std::process::id();
-    let Stat { program, started, .. } = stat(pid)?;
+    let Stat { comm: program, starttime: started, .. } = stat(pid)?;
     Some(NodeProcess { node: String::new(), program, pid, started })
 }
 
 impl NodeProcess {
     /// Returns the usage so far, or `None` if the process has exited.
     pub(super) fn usage(&self) -> Option<ResourceUsage> {
-        let Stat { started, ticks, .. } = stat(self.pid)?;
-        let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).ok()?;
-        let cpu_s = random::to_f64(ticks) / random::to_f64(rustix::param::clock_ticks_per_second());
-        (started == self.started).then(|| ResourceUsage { cpu_s, rss: rss(&status) })
+        let stat = stat(self.pid).filter(|stat| stat.starttime == self.started)?;
+        let cpu_s = random::to_f64(stat.utime + stat.stime) / random::to_f64(rustix::param::clock_ticks_per_second());
+        Some(ResourceUsage { cpu_s, rss: stat.rss * rustix::param::page_size() as u64 })
     }
 }
 
-#[derive(Debug, PartialEq, Eq)]
-struct Stat {
-    program: String,
-    /// CPU time in clock ticks.
-    ticks: u64,
-    started: u64,
-}
-
 fn stat(pid: u32) -> Option<Stat> {
-    parse_stat(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
-}
-
-/// Parses `/proc/PID/stat`. The program name is in parentheses and may contain any character.
-fn parse_stat(line: &str) -> Option<Stat> {
-    let (head, rest) = line.rsplit_once(") ")?;
-    let (_, program) = head.split_once(" (")?;
-    let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
-    // `rest` starts at field 3 in the numbering of proc(5). utime is field 14, stime 15 and starttime 22.
-    let number = |field: usize| fields.get(field - 3)?.parse::<u64>().ok();
-    Some(Stat { program: program.to_owned(), ticks: number(14)? + number(15)?, started: number(22)? })
-}
-
-/// Returns the resident set size in bytes from `/proc/PID/status`, or 0 if it is missing.
-fn rss(status: &str) -> u64 {
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib = line.and_then(|line| line.trim().strip_suffix(" kB")?.trim().parse::<u64>().ok());
-    kib.unwrap_or(0) * 1024
+    Stat::from_file(format!("/proc/{pid}/stat")).ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn parses_stat_with_any_program_name() {
-        let line = "42 (a) b (c) S 1 42 42 0 -1 4194560 1 2 3 4 150 25 7 8 20 0 9 0 777 1000 200 18446744073709551615";
-        let stat = Stat { program: "a) b (c".to_owned(), ticks: 175, started: 777 };
-        assert_eq!(parse_stat(line), Some(stat));
-        assert_eq!(parse_stat("42 (a) S 1"), None);
-        assert_eq!(rss("Name:\ta\nVmRSS:\t    2048 kB\nThreads: 1\n"), 2 << 20);
-    }
 
     #[test]
     fn reports_usage_only_for_the_same_process() {

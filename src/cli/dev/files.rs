@@ -10,9 +10,9 @@ use dynamomini_config::redis::RedisEndpoint;
 use dynamomini_config::settings::NODE;
 use dynamomini_config::value::Value;
 use dynamomini_model::types::{ClusterName, NodeName};
-use dynamomini_node::admin;
 use dynamomini_transport::TlsFiles;
 use dynamomini_transport::certs::{Authority, Subject, authority};
+use procfs_core::{FromRead, Meminfo};
 use serde::{Deserialize, Serialize};
 use toml::Table;
 
@@ -56,8 +56,8 @@ const CACHE_MIB: (u64, u64) = (64, 512);
 
 /// Returns the available memory, or 0 if the system does not report it.
 fn available_mib() -> u64 {
-    let kib = admin::read_system_value("/proc/meminfo", "MemAvailable:").and_then(|kib| kib.parse::<u64>().ok());
-    kib.unwrap_or(0) >> 10
+    let available = Meminfo::from_file("/proc/meminfo").ok().and_then(|memory| memory.mem_available);
+    available.unwrap_or(0) >> 20
 }
 
 /// Returns the TLS files of the administrator.

@@ -1,6 +1,7 @@
 //! The signals that stop `dev` and the wrapper processes of its redis-servers.
 
-use dynamomini_node::admin;
+use procfs_core::FromRead;
+use procfs_core::process::Status;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Listeners for the shutdown signals.
@@ -37,6 +38,6 @@ impl Signals {
 
 /// Returns whether this process was started with SIGHUP ignored. Returns false if the system does not report it.
 fn ignores_hangup() -> bool {
-    let ignored = admin::read_system_value("/proc/self/status", "SigIgn:");
-    ignored.is_some_and(|bits| u64::from_str_radix(&bits, 16).is_ok_and(|bits| bits & 1 != 0))
+    // The lowest bit stands for signal 1.
+    Status::from_file("/proc/self/status").is_ok_and(|status| status.sigign & 1 != 0)
 }

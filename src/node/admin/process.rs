@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use dynamomini_wire::examine::DiskSpace;
 use dynamomini_wire::status::ProcessUsage;
+use procfs_core::process::{Stat, Status};
+use procfs_core::{ExplicitSystemInfo, FromRead, FromReadSI, KernelStats, ProcResult};
+use rustix::param::{clock_ticks_per_second, page_size};
 use rustix::process::{Resource, getrlimit};
 
 use crate::UsageDetails;
@@ -15,7 +18,7 @@ pub fn usage() -> Option<ProcessUsage> {
     match read() {
         Ok(usage) => Some(usage),
         Err(error) => {
-            tracing::debug!(error, "failed to read the resource usage of the process");
+            tracing::debug!(%error, "failed to read the resource usage of the process");
             None
         }
     }
@@ -23,11 +26,11 @@ pub fn usage() -> Option<ProcessUsage> {
 
 /// Like [`usage`], for the further figures.
 pub fn usage_details() -> Option<UsageDetails> {
-    let stat = Stat::read().ok()?;
-    let peak_kib: u64 = read_system_value("/proc/self/status", "VmHWM:")?.parse().ok()?;
+    let stat = Stat::from_file("/proc/self/stat").ok()?;
+    let peak_kib = Status::from_file("/proc/self/status").ok()?.vmhwm?;
     Some(UsageDetails {
-        user_cpu: stat.time(14).ok()?,
-        system_cpu: stat.time(15).ok()?,
+        user_cpu: from_ticks(stat.utime),
+        system_cpu: from_ticks(stat.stime),
         peak_resident: peak_kib.saturating_mul(1024),
     })
 }
@@ -48,43 +51,30 @@ pub fn disk(dir: &Path) -> Option<DiskSpace> {
     }
 }
 
-/// The contents of `/proc/self/stat`.
-struct Stat(String);
-
-impl Stat {
-    fn read() -> Result<Self, String> {
-        fs::read_to_string("/proc/self/stat").map(Self).map_err(|error| error.to_string())
-    }
-
-    /// Returns a field by its number in proc(5).
-    fn number(&self, field: usize) -> Result<u64, String> {
-        // The fields from number 3 on follow the parenthesized program name, which may contain any character.
-        let mut fields = self.0.rsplit(')').next().unwrap_or_default().split_whitespace();
-        let text = fields.nth(field - 3).ok_or("/proc/self/stat has too few fields")?;
-        text.parse().map_err(|error| format!("field {field} of /proc/self/stat: {error}"))
-    }
-
-    /// Returns a field that counts clock ticks.
-    fn time(&self, field: usize) -> Result<Duration, String> {
-        let ticks_per_second = rustix::param::clock_ticks_per_second().max(1);
-        Ok(Duration::from_millis(self.number(field)?.saturating_mul(1_000) / ticks_per_second))
-    }
-}
-
-fn read() -> Result<ProcessUsage, String> {
-    let stat = Stat::read()?;
-    let boot = read_system_value("/proc/stat", "btime").and_then(|seconds| seconds.parse::<u64>().ok());
-    let open_files = fs::read_dir("/proc/self/fd").map_err(|error| error.to_string())?.count();
+fn read() -> ProcResult<ProcessUsage> {
+    let system = ExplicitSystemInfo {
+        // `KernelStats` does not use this field. It reads the boot time itself.
+        boot_time_secs: 0,
+        ticks_per_second: clock_ticks_per_second(),
+        page_size: page_size() as u64,
+        is_little_endian: cfg!(target_endian = "little"),
+    };
+    let boot_s = KernelStats::from_file("/proc/stat", &system)?.btime;
+    let stat = Stat::from_file("/proc/self/stat")?;
     Ok(ProcessUsage {
         pid: std::process::id(),
-        cpu: stat.time(14)?.saturating_add(stat.time(15)?),
-        resident: stat.number(24)?.saturating_mul(rustix::param::page_size() as u64),
-        virtual_bytes: stat.number(23)?,
-        open_files: open_files as u64,
+        cpu: from_ticks(stat.utime.saturating_add(stat.stime)),
+        resident: stat.rss.saturating_mul(system.page_size),
+        virtual_bytes: stat.vsize,
+        open_files: fs::read_dir("/proc/self/fd")?.count() as u64,
         open_files_max: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX),
-        threads: stat.number(20)?,
-        started_s: boot.ok_or("/proc/stat has no btime")?.saturating_add(stat.time(22)?.as_secs()),
+        threads: stat.num_threads.unsigned_abs(),
+        started_s: boot_s.saturating_add(from_ticks(stat.starttime).as_secs()),
     })
+}
+
+fn from_ticks(ticks: u64) -> Duration {
+    Duration::from_millis(ticks.saturating_mul(1_000) / clock_ticks_per_second().max(1))
 }
 
 /// Returns the first word after `name` on a line that starts with `name`, in a system file such as `/proc/meminfo`.
