@@ -203,23 +203,9 @@ pub(crate) fn parse_scenario(text: &str, nodes: usize, node_regions: &[String]) 
 fn parse_step(line: &str, nodes: usize, node_regions: &[String]) -> Result<Step, String> {
     let (at, text) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
     let at = at.strip_prefix("t+").ok_or_else(|| format!("expected a time such as t+10s, found {at}"))?;
-    let at = parse_duration(at)
-        .ok_or_else(|| format!("invalid duration {at}: expected a value such as 500ms, 10s, 1.5m or 1h"))?;
+    let at = humantime::parse_duration(at)
+        .map_err(|_| format!("invalid duration {at}: expected a value such as 500ms, 10s, 1.5m or 1h"))?;
     Ok(Step { at, text: text.trim().to_owned(), action: parse(text, nodes, node_regions)? })
-}
-
-/// Parses a duration such as `500ms`, `10s`, `1.5m` or `1h`.
-pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
-    let digits = text.find(|letter: char| !letter.is_ascii_digit() && letter != '.')?;
-    let (number, unit) = text.split_at(digits);
-    let scale = match unit {
-        "ms" => 0.001,
-        "s" => 1.0,
-        "m" => 60.0,
-        "h" => 3_600.0,
-        _ => return None,
-    };
-    Duration::try_from_secs_f64(number.parse::<f64>().ok()? * scale).ok()
 }
 
 #[cfg(test)]

@@ -240,14 +240,7 @@ fn percent(text: &str) -> Option<f64> {
 
 /// Parses a duration such as `50ms`. The unit is required, because tc would read a bare number as microseconds.
 fn duration(text: &str) -> Option<Duration> {
-    let (number, unit) = number(text)?;
-    let seconds = match unit {
-        "s" => number,
-        "ms" => number / 1e3,
-        "us" => number / 1e6,
-        _ => return None,
-    };
-    Duration::try_from_secs_f64(seconds).ok().filter(|duration| *duration <= DELAY_MAX)
+    humantime::parse_duration(text).ok().filter(|duration| *duration <= DELAY_MAX)
 }
 
 /// Parses a rate such as `10mbit` into bits per second.

@@ -10,6 +10,7 @@
 //! Because the header has its own checksum, a reader can skip a corrupt body and continue with the next block.
 
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use dynamomini_wire::blob;
 use dynamomini_wire::blob::Blob;
 use ring::digest::{Context, SHA256, digest};
@@ -118,7 +119,7 @@ impl FileDigest {
 
     /// Returns the SHA-256 in hexadecimal, as `sha256sum` prints it.
     pub fn into_hex(self) -> String {
-        self.0.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+        HEXLOWER.encode(self.0.finish().as_ref())
     }
 }
 

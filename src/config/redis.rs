@@ -10,9 +10,15 @@ use std::time::Duration;
 
 use dynamomini_model::types::Invalid;
 use dynamomini_transport::certs::files;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
+use url::Url;
 
 use crate::merge::MergedSettings;
 use crate::value::HostPort;
+
+const DEFAULT_PORT: u16 = 6379;
+/// The bytes that are percent-encoded in the path of a Unix socket.
+const ESCAPED_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'.').remove(b'-').remove(b'_').remove(b'~');
 
 /// A string that is masked in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
@@ -83,14 +89,7 @@ impl fmt::Display for RedisEndpoint {
         match self {
             Self::Tcp(address) => write!(f, "redis://{address}"),
             Self::Tls(address) => write!(f, "rediss://{address}"),
-            Self::Unix(path) => {
-                f.write_str("unix://")?;
-                path.as_os_str().as_bytes().iter().try_for_each(|byte| match byte {
-                    b'/' | b'.' | b'-' | b'_' | b'~' => write!(f, "{}", char::from(*byte)),
-                    byte if byte.is_ascii_alphanumeric() => write!(f, "{}", char::from(*byte)),
-                    byte => write!(f, "%{byte:02X}"),
-                })
-            }
+            Self::Unix(path) => write!(f, "unix://{}", percent_encode(path.as_os_str().as_bytes(), ESCAPED_IN_PATH)),
         }
     }
 }
@@ -111,77 +110,52 @@ pub struct RedisUrl {
 impl std::str::FromStr for RedisUrl {
     type Err = Invalid;
 
-    fn from_str(url: &str) -> Result<Self, Invalid> {
+    fn from_str(text: &str) -> Result<Self, Invalid> {
         // The error message must not reveal the password.
-        let invalid = || {
+        Url::parse(text).ok().and_then(|url| Self::from_url(&url)).ok_or_else(|| {
             let allowed = "redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], rediss://... for TLS, or unix:///PATH";
             Invalid::new("Redis address", "***", allowed)
-        };
+        })
+    }
+}
 
-        if let Some(path) = url.strip_prefix("unix://") {
-            let (path, query) = path.split_once('?').unwrap_or((path, ""));
-            if !path.starts_with('/') || !query.is_empty() {
-                return Err(invalid());
-            }
-            let endpoint = RedisEndpoint::Unix(PathBuf::from(percent_decode(path).ok_or_else(invalid)?));
-            return Ok(Self { endpoint, username: None, password: None, database: None });
+impl RedisUrl {
+    fn from_url(url: &Url) -> Option<Self> {
+        if url.query().is_some() || url.fragment().is_some() {
+            return None;
         }
-
-        let (scheme, rest) = url.split_once("://").ok_or_else(invalid)?;
-        let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-        let (user, host) = authority.rsplit_once('@').map_or((None, authority), |(user, host)| (Some(user), host));
-        let database = match path {
-            "" => None,
-            number => Some(number.parse().map_err(|_| invalid())?),
+        let decode = |text: &str| percent_decode_str(text).decode_utf8().ok().map(String::from);
+        let address = || format!("{}:{}", url.host_str()?, url.port().unwrap_or(DEFAULT_PORT)).parse().ok();
+        let endpoint = match url.scheme() {
+            "redis" => RedisEndpoint::Tcp(address()?),
+            "rediss" => RedisEndpoint::Tls(address()?),
+            "unix" if !url.has_host() && url.path().starts_with('/') => RedisEndpoint::Unix(decode(url.path())?.into()),
+            _ => return None,
         };
-
-        let has_port = host.rsplit_once(':').is_some_and(|(before, _)| !before.contains(':') || before.ends_with(']'));
-        let with_port = if has_port { host.to_owned() } else { format!("{host}:6379") };
-        let host: HostPort = with_port.parse().map_err(|_| invalid())?;
-        let endpoint = match scheme {
-            "redis" => RedisEndpoint::Tcp(host),
-            "rediss" => RedisEndpoint::Tls(host),
-            _ => return Err(invalid()),
+        let database = match (&endpoint, url.path()) {
+            (RedisEndpoint::Unix(_), _) | (_, "" | "/") => None,
+            (_, path) => Some(path.strip_prefix('/')?.parse().ok()?),
         };
-
-        let (username, password) = user.map_or((None, None), |user| match user.split_once(':') {
-            Some((name, password)) => (Some(name), Some(password)),
-            None => (Some(user), None),
-        });
-        let decoded = |text: Option<&str>| {
-            let text = text.filter(|text| !text.is_empty());
-            text.map(|text| percent_decode(text).ok_or_else(invalid)).transpose()
-        };
-        Ok(Self { endpoint, username: decoded(username)?, password: decoded(password)?.map(Secret::new), database })
+        let username = Some(decode(url.username())?).filter(|name| !name.is_empty());
+        let password = Some(decode(url.password().unwrap_or_default())?).filter(|password| !password.is_empty());
+        Some(Self { endpoint, username, password: password.map(Secret::new), database })
     }
 }
 
 /// Returns the URL with its password masked. An invalid URL is masked as a whole, because the password could be anywhere.
-pub fn mask_url(url: &str) -> String {
-    let Some((scheme, rest)) = url.split_once("://").filter(|_| url.parse::<RedisUrl>().is_ok()) else {
-        return "***".to_owned();
-    };
-    let Some((credentials, host)) = rest.rsplit_once('@') else { return url.to_owned() };
-    match credentials.split_once(':') {
-        Some((name, _)) => format!("{scheme}://{name}:***@{host}"),
-        // Other tools, such as redis-cli, take this for the password.
-        None => format!("{scheme}://***@{host}"),
-    }
-}
+pub fn mask_url(text: &str) -> String {
+    const MASK: &str = "***";
 
-fn percent_decode(text: &str) -> Option<String> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.bytes();
-    while let Some(byte) = rest.next() {
-        bytes.push(match byte {
-            b'%' => {
-                let (high, low) = (rest.next()?, rest.next()?);
-                u8::from_str_radix(std::str::from_utf8(&[high, low]).ok()?, 16).ok()?
-            }
-            plain => plain,
-        });
-    }
-    String::from_utf8(bytes).ok()
+    let Some(mut url) = Url::parse(text).ok().filter(|url| RedisUrl::from_url(url).is_some()) else {
+        return MASK.to_owned();
+    };
+    let masked = match (url.username(), url.password()) {
+        ("", None) => return text.to_owned(),
+        // Other tools, such as redis-cli, take a lone name for the password.
+        (_, None) => url.set_username(MASK),
+        (_, Some(_)) => url.set_password(Some(MASK)),
+    };
+    masked.map_or_else(|()| MASK.to_owned(), |()| url.into())
 }
 
 const KEY_PREFIX: &str = "storage.redis.";
@@ -313,6 +287,22 @@ mod tests {
         assert_eq!(odd.to_string().parse::<RedisUrl>().unwrap().endpoint, odd);
         let v6: RedisUrl = "redis://[::1]".parse().unwrap();
         assert_eq!(v6.endpoint, RedisEndpoint::Tcp("[::1]:6379".parse().unwrap()));
+    }
+
+    #[test]
+    fn masks_passwords() {
+        for (url, masked) in [
+            ("redis://h:1/2", "redis://h:1/2"),
+            ("unix:///run/a@b", "unix:///run/a@b"),
+            ("redis://app:p@ss@h/2", "redis://app:***@h/2"),
+            ("redis://:secret@h", "redis://:***@h"),
+            ("rediss://secret@h", "rediss://***@h"),
+            // An unescaped `#` or `?` ends the address, so the password must not be taken for a port.
+            ("redis://app:123#x@h", "***"),
+            ("redis://app:123?x@h", "***"),
+        ] {
+            assert_eq!(mask_url(url), masked);
+        }
     }
 
     #[test]

@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use std::ops::Range;
 use std::time::Duration;
 
+use crc::{CRC_16_XMODEM, Crc};
 use dynamomini_commands::reply::CommandError;
 use dynamomini_common::env::pause;
 use dynamomini_model::types::{NodeId, NodeName};
@@ -234,6 +235,9 @@ fn divide_slots(own: &Listener, is_member: bool, others: impl Iterator<Item = Li
     listeners.into_iter().enumerate().map(shard).collect()
 }
 
+/// The hash function of Redis Cluster.
+static CRC_16: Crc<u16> = Crc::<u16>::new(&CRC_16_XMODEM);
+
 /// Returns a key's slot. If the key has a non-empty hash tag (`{...}`), only the tag is hashed.
 pub(super) fn slot(key: &[u8]) -> u16 {
     let tag = key.iter().position(|byte| *byte == b'{').and_then(|open| {
@@ -241,14 +245,7 @@ pub(super) fn slot(key: &[u8]) -> u16 {
         let end = inside.iter().position(|byte| *byte == b'}').filter(|end| *end > 0)?;
         Some(&inside[..end])
     });
-    crc16(tag.unwrap_or(key)) % SLOTS
-}
-
-/// CRC-16/XMODEM.
-fn crc16(bytes: &[u8]) -> u16 {
-    bytes.iter().fold(0, |crc, byte| {
-        (0..8).fold(crc ^ u16::from(*byte) << 8, |crc, _| if crc & 0x8000 == 0 { crc << 1 } else { crc << 1 ^ 0x1021 })
-    })
+    CRC_16.checksum(tag.unwrap_or(key)) % SLOTS
 }
 
 #[cfg(test)]
@@ -257,10 +254,10 @@ mod tests {
 
     #[test]
     fn slots_match_redis() {
-        assert_eq!(crc16(b"123456789"), 0x31c3);
+        assert_eq!(CRC_16.checksum(b"123456789"), 0x31c3);
         assert_eq!(slot(b"foo"), 12_182);
         assert_eq!(slot(b"a{foo}b"), 12_182);
-        assert_eq!(slot(b"{}foo"), crc16(b"{}foo") % SLOTS);
+        assert_eq!(slot(b"{}foo"), CRC_16.checksum(b"{}foo") % SLOTS);
     }
 
     #[test]

@@ -21,7 +21,7 @@ fn decode_block(block: &[u8]) -> Result<(BlockKind, Bytes), FormatError> {
 }
 
 fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    data_encoding::HEXLOWER.encode(bytes)
 }
 
 #[test]

@@ -7,6 +7,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 use anyhow::{Context as _, anyhow, bail};
+use data_encoding::HEXLOWER;
 use dynamomini_common::env::Env;
 use dynamomini_common::files::{create_directory, exclude_from_git};
 use dynamomini_common::text;
@@ -176,8 +177,8 @@ fn write_shared_files(env: &Env, dir: &Path, plan: &Plan) -> anyhow::Result<()> 
 
     let mut secret = [0; PASSWORD_BYTES];
     SystemRandom::new().fill(&mut secret).map_err(|_| anyhow!("failed to get random bytes for the password"))?;
-    let password = hex(&secret);
-    let hash = hex(digest::digest(&digest::SHA256, password.as_bytes()).as_ref());
+    let password = HEXLOWER.encode(&secret);
+    let hash = HEXLOWER.encode(digest::digest(&digest::SHA256, password.as_bytes()).as_ref());
     let users = format!("# Name, SHA-256 hash of the password, and grants.\n{REDIS_USER} {hash} *:*+script\n");
     store::write_private(&dir.join(PASSWORD), &format!("{password}\n"), false)?;
     store::write_private(&dir.join(USERS), &users, false)?;
@@ -224,8 +225,4 @@ fn append_lines(path: &Path, new_lines: impl Iterator<Item = String>) -> anyhow:
         file.sync_all()
     };
     append().with_context(|| format!("failed to write {}", path.display()))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

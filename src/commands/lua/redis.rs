@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use dynamomini_wire::script::ScriptId;
 use mlua::Value;
 use ring::digest;
@@ -55,7 +56,7 @@ pub fn sha1(bytes: &[u8]) -> ScriptId {
 }
 
 pub fn hex(id: &ScriptId) -> String {
-    id.iter().flat_map(|byte| [byte >> 4, byte & 0x0f]).filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
+    HEXLOWER.encode(id)
 }
 
 pub(super) fn define(library: &Library<'_>) -> mlua::Result<Rc<ScriptSession>> {

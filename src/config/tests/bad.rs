@@ -107,7 +107,7 @@ fn invalid_values_report_allowed_range() {
         (
             "t7",
             "[namespaces.default]\nttl = \"30\"\n",
-            "D/t7.toml:14: namespaces.default.ttl: duration \"30\" is not valid: use a whole number with a unit (ms, \
+            "D/t7.toml:14: namespaces.default.ttl: duration \"30\" is not valid: use a number with a unit (ms, \
              s, m, h, d or w), such as 30s or 7d",
         ),
         (

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use dynamomini_model::types::Invalid;
 use ring::digest;
 use serde::{Deserialize, Serialize};
@@ -59,7 +60,7 @@ impl KeyId {
 
 impl fmt::Display for KeyId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        HEXLOWER.encode_write(&self.0, f)
     }
 }
 
@@ -67,10 +68,8 @@ impl FromStr for KeyId {
     type Err = Invalid;
 
     fn from_str(text: &str) -> Result<Self, Invalid> {
-        let digits = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let number = if digits { u64::from_str_radix(text, 16).ok() } else { None };
-        let number = number.ok_or_else(|| Invalid::new("key id", text, "16 hexadecimal digits".to_owned()))?;
-        Ok(Self(number.to_be_bytes()))
+        let id = HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok().and_then(|bytes| bytes.try_into().ok());
+        id.map(Self).ok_or_else(|| Invalid::new("key id", text, "16 hexadecimal digits"))
     }
 }
 

@@ -100,7 +100,7 @@ fn wire_encoding_is_stable() {
             }),
         ],
     );
-    let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = data_encoding::HEXLOWER.encode(&bytes);
     assert_eq!(hex, PINNED);
     let size = signed("bb").size();
     assert!((150..=300).contains(&size), "a typical record takes {size} bytes");

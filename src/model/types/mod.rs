@@ -42,27 +42,18 @@ impl Invalid {
     }
 }
 
-/// Parses a duration: an integer followed by one of the units ms, s, m, h, d or w.
+/// Parses a duration such as `30s`, `1.5h` or `1d 12h`.
 ///
 /// # Errors
-/// Fails if the unit is missing or unknown, or if the number is not an integer or is too large.
+/// Fails if a unit is missing or unknown, or if the duration is not a whole number of milliseconds that fits in a `u64`.
 #[doc(hidden)]
 pub fn parse_duration(text: &str) -> Result<Duration, Invalid> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let unit_ms: Option<u64> = match unit.trim() {
-        "ms" => Some(1),
-        "s" => Some(1_000),
-        "m" => Some(60_000),
-        "h" => Some(3_600_000),
-        "d" => Some(86_400_000),
-        "w" => Some(7 * 86_400_000),
-        _ => None,
-    };
-
-    let span = unit_ms.and_then(|unit| number.parse::<u64>().ok()?.checked_mul(unit));
-    span.map(Duration::from_millis).ok_or_else(|| {
-        Invalid::new("duration", text, "use a whole number with a unit (ms, s, m, h, d or w), such as 30s or 7d")
+    let is_whole_millis =
+        |span: &Duration| span.subsec_nanos().is_multiple_of(1_000_000) && u64::try_from(span.as_millis()).is_ok();
+    // Zero needs a unit too, because a bare 0 often stands for "never".
+    let span = humantime::parse_duration(text).ok().filter(|span| text != "0" && is_whole_millis(span));
+    span.ok_or_else(|| {
+        Invalid::new("duration", text, "use a number with a unit (ms, s, m, h, d or w), such as 30s or 7d")
     })
 }
 
@@ -524,9 +515,22 @@ mod tests {
 
     #[test]
     fn durations_need_a_unit() {
-        assert_eq!(parse_duration("30s").unwrap(), Duration::from_secs(30));
-        assert_eq!(parse_duration("2w").unwrap(), Duration::from_secs(14 * 86_400));
-        for bad in ["30", "s", "", "1.5h", "-1s", "30 years", "99999999999999999w"] {
+        let minute = 60_000;
+        let day = 24 * 60 * minute;
+        for (text, millis) in [
+            ("0s", 0),
+            ("1500ms", 1_500),
+            ("30s", 30_000),
+            ("5m", 5 * minute),
+            ("12 h", 720 * minute),
+            ("7d", 7 * day),
+            ("2w", 14 * day),
+            ("1.5h", 90 * minute),
+            ("1day 30m", day + 30 * minute),
+        ] {
+            assert_eq!(parse_duration(text).unwrap(), Duration::from_millis(millis), "{text}");
+        }
+        for bad in ["30", "0", "s", "", "-1s", "30 ages", "500us", "99999999999w", "99999999999999999w"] {
             assert!(parse_duration(bad).is_err(), "{bad:?} was accepted");
         }
     }

@@ -1,5 +1,6 @@
 //! Describes the certificates, requests and keys in a PEM file, without revealing private key material.
 
+use data_encoding::HEXLOWER;
 use rcgen::{KeyPair, PublicKeyData};
 use ring::digest;
 use serde::Serialize;
@@ -220,5 +221,5 @@ fn algorithm(spki: &[u8]) -> String {
 
 fn fingerprint(bytes: &[u8]) -> String {
     let hash = digest::digest(&digest::SHA256, bytes);
-    hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    HEXLOWER.encode(hash.as_ref())
 }
