@@ -5,9 +5,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use dynamomini_model::types::Bucket;
-use fjall::{
-    CompressionType, Database, Keyspace, KeyspaceCreateOptions, KvSeparationOptions, LsmError, PersistMode, Readable,
-};
+use fjall::{CompressionType, Database, Keyspace, KeyspaceCreateOptions, KvSeparationOptions, LsmError, Readable};
 
 use crate::embedded::migration::journal;
 use crate::embedded::migration::journal::Tail;
@@ -79,15 +77,6 @@ impl FjallStore {
         Self::open_or_create(directory, intact).map(Some)
     }
 
-    /// Creates a database that contains only the store identity `owner`. Old releases refuse to open a database whose
-    /// identity differs from the one that they expect.
-    pub(super) fn create(directory: &Path, owner: &str) -> Result<(), ReadError> {
-        let new = Self::open_or_create(directory, true)?;
-        new.records.insert(metadata_key(IDENTITY), owner)?;
-        new.database.persist(PersistMode::SyncAll)?;
-        Ok(())
-    }
-
     fn open_or_create(directory: &Path, intact: bool) -> Result<Self, ReadError> {
         let database = Database::builder(directory)
             .worker_threads(1)
@@ -139,6 +128,14 @@ fn metadata_key(name: &[u8]) -> Vec<u8> {
 
 #[cfg(test)]
 impl FjallStore {
+    /// Creates a database that contains only the store identity `owner`.
+    pub(super) fn create(directory: &Path, owner: &str) -> Result<(), ReadError> {
+        let new = Self::open_or_create(directory, true)?;
+        new.records.insert(metadata_key(IDENTITY), owner)?;
+        new.database.persist(fjall::PersistMode::SyncAll)?;
+        Ok(())
+    }
+
     /// Stores a record in the old format.
     pub(super) fn put(&self, bucket: u32, key: &[u8], value: &[u8]) {
         self.records.insert([&bucket.to_be_bytes(), key].concat(), value).unwrap();
@@ -147,6 +144,6 @@ impl FjallStore {
     /// Writes the batch trailer in the old format, and syncs.
     pub(super) fn put_trailer(&self, trailer: &BatchTrailer) {
         self.records.insert(metadata_key(TRAILER), postcard::to_stdvec(trailer).unwrap()).unwrap();
-        self.database.persist(PersistMode::SyncAll).unwrap();
+        self.database.persist(fjall::PersistMode::SyncAll).unwrap();
     }
 }

@@ -1,16 +1,17 @@
 //! Migrates a fjall store of release d87af99 to the log format, at the first start after an upgrade.
 //!
 //! The records are copied to `log.new`, read back and compared. Only then does the migration rename `log.new` to `log`
-//! and remove the old database. A small *guard* database replaces the old one in `db`. The guard holds a mismatched
-//! store identity, so the old release refuses to start instead of creating an empty store. An interrupted migration
-//! resumes at the next start:
+//! and remove the old database. An interrupted migration resumes at the next start:
 //!
 //! | first of these directories that exists | state | action |
 //! |---|---|---|
-//! | `log` | migrated | remove leftovers |
+//! | `log` | migrated | remove `db.taken` |
 //! | `db.taken` | the copy is complete | rename `log.new` to `log` |
 //! | `db` | not migrated | copy the records |
-//! | nothing | new store | create the guard |
+//! | nothing | new store | nothing |
+//!
+//! A store that 0.5.0 or an earlier release has opened has a *guard* in `db`: a fjall database without records. It is
+//! ignored.
 
 mod database;
 mod journal;
@@ -28,7 +29,6 @@ use dynamomini_common::env::Env;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::record;
 use dynamomini_model::types::{Bucket, Epoch};
-use tracing::Dispatch;
 
 use crate::embedded::disk::Directory;
 use crate::embedded::format::{Content, Entry, HeaderLength, UNSALTED_OWNER_SUFFIX};
@@ -70,11 +70,10 @@ impl Migration<'_> {
         }
 
         if !done && exists("log.new")? {
-            self.install_guard()?;
+            if !copied {
+                self.rename("db", "db.taken")?;
+            }
             self.rename("log.new", "log")?;
-        }
-        if !exists("db")? {
-            self.install_guard()?;
         }
 
         // Keep a corrupt database, because it may hold the only copy of some data.
@@ -225,21 +224,7 @@ impl Migration<'_> {
         })
     }
 
-    /// Replaces the old database with the guard.
-    fn install_guard(&self) -> Result<(), OpenError> {
-        self.discard("db.sign")?;
-        // Silence fjall, which would otherwise log the creation of a database on every new node.
-        let create = || FjallStore::create(&self.path("db.sign"), &self.guard_owner());
-        tracing::dispatcher::with_default(&Dispatch::none(), create).map_err(|error| self.read_error(error))?;
-        if self.path("db").exists() && !self.path("db.taken").exists() {
-            self.rename("db", "db.taken")?;
-        }
-        self.discard("db")?;
-        self.rename("db.sign", "db")
-    }
-
-    /// Returns the guard's identity string, which the old release prints in its error. Guard databases that already
-    /// exist on disk are recognized by this text, so it must not change.
+    /// Returns the store identity by which a guard is recognized.
     fn guard_owner(&self) -> String {
         format!("{}{UNSALTED_OWNER_SUFFIX}, which needs a later version of this program", self.identity)
     }

@@ -39,7 +39,7 @@ async fn assert_all_records(engine: &Engine) {
 }
 
 #[tokio::test]
-async fn migration_keeps_epoch_and_leaves_guard() {
+async fn migration_keeps_epoch_and_removes_database() {
     for clean in [true, false] {
         let dir = tempfile::tempdir().unwrap();
         let epoch = create_fjall_store(dir.path(), clean);
@@ -51,15 +51,27 @@ async fn migration_keeps_epoch_and_leaves_guard() {
         }
         let mut entries: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         entries.sort();
-        assert_eq!(entries, ["db", "log", "store.lock", "store.memo"]);
-        let guard = FjallStore::open(&dir.path().join("db")).unwrap().unwrap();
-        assert!(
-            guard
-                .identity()
-                .unwrap()
-                .unwrap()
-                .ends_with("storage format 2, which needs a later version of this program")
-        );
+        assert_eq!(entries, ["log", "store.lock", "store.memo"]);
+    }
+}
+
+#[tokio::test]
+async fn new_store_has_no_fjall_database() {
+    let dir = tempfile::tempdir().unwrap();
+    open(dir.path(), Durability::EveryBatch).await.close().await.unwrap();
+    assert!(!dir.path().join("db").exists());
+}
+
+#[tokio::test]
+async fn guard_is_ignored() {
+    let dir = tempfile::tempdir().unwrap();
+    let guard = format!("{}, storage format 2, which needs a later version of this program", identity("n1"));
+    FjallStore::create(&dir.path().join("db"), &guard).unwrap();
+    // The first start finds the guard alone, and the second finds it beside the log.
+    for _ in 0..2 {
+        let (engine, warnings) = try_open(dir.path(), Durability::EveryBatch).await.unwrap();
+        assert_eq!(warnings, []);
+        engine.close().await.unwrap();
     }
 }
 
@@ -114,6 +126,7 @@ async fn interrupted_migration_resumes() {
             migration.rename("db", "db.taken").unwrap();
         }
         if interrupted > 2 {
+            // 0.5.0 creates a guard at this point.
             FjallStore::create(&dir.path().join("db"), &migration.guard_owner()).unwrap();
         }
         if interrupted > 3 {
