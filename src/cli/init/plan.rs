@@ -41,10 +41,10 @@ pub(super) struct Options {
     #[arg(long, value_enum)]
     storage: Option<Storage>,
     /// The failure zones, such as racks: one for each host, or one for all of them.
-    #[arg(long, alias = "zones", value_name = "ZONE,...", value_delimiter = ',', value_parser = parse_zone)]
+    #[arg(long, value_name = "ZONE,...", value_delimiter = ',', value_parser = parse_zone)]
     zone: Vec<Zone>,
     /// The sites, such as data centers: one for each host, or one for all of them.
-    #[arg(long, alias = "sites", value_name = "SITE,...", value_delimiter = ',')]
+    #[arg(long, value_name = "SITE,...", value_delimiter = ',')]
     site: Vec<Site>,
     /// The TCP port for Redis clients. Defaults to 6379, or to 6380 with --storage redis.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1024..))]
