@@ -4,7 +4,7 @@ use bytes::{Buf, Bytes};
 use dynamomini_model::limits;
 
 use crate::rdb::packed::{Decoder, decompress_lzf};
-use crate::rdb::{Crc, MEMBER_COST, RdbError};
+use crate::rdb::{CRC_64, Checksum, MEMBER_COST, RdbError};
 
 /// The most memory that a member of a payload takes during decoding, apart from its bytes. Unlike an importer, a node must
 /// account for the temporary copies too.
@@ -28,7 +28,7 @@ pub(super) struct Input {
     chunks: Chunks,
     current: Bytes,
     /// The checksum of the consumed bytes of a file.
-    pub(super) crc: Crc,
+    pub(super) crc: Checksum,
     /// Whether the input is a single value, so that there is no next key to reach.
     is_payload: bool,
     /// The remaining budget in bytes, or `None` once it was exceeded.
@@ -42,7 +42,7 @@ impl Input {
         Self {
             chunks,
             current: Bytes::new(),
-            crc: Crc::default(),
+            crc: CRC_64.digest(),
             is_payload: false,
             budget: None,
             entry_limit: limits::RDB_ENTRY_MAX as u64,
@@ -100,7 +100,7 @@ impl Input {
             }
             let length = self.current.len().min(usize::try_from(count).unwrap_or(usize::MAX));
             if !self.is_payload {
-                self.crc.add(&self.current[..length]);
+                self.crc.update(&self.current[..length]);
             }
             sink(&self.current[..length]);
             self.current.advance(length);

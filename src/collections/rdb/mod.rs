@@ -17,6 +17,7 @@ pub mod testing;
 mod tests;
 mod write;
 
+use crc::{CRC_64_REDIS, Crc, Digest, Table};
 pub use input::Chunks;
 pub use payload::Payload;
 pub use read::{DumpKey, DumpValue, DumpVersion, ExpiringField, Item, Parser, hash_expiry};
@@ -111,37 +112,8 @@ mod value_type {
     pub(super) const ARRAY: u8 = 28;
 }
 
-/// The Redis variant of CRC-64, used for the checksum at the end of a file.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Crc(u64);
+/// The checksum at the end of a file or a payload.
+static CRC_64: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 
-impl Crc {
-    const TABLE: [u64; 256] = {
-        /// The Jones polynomial, bit-reversed.
-        const POLYNOMIAL: u64 = 0x95ac_9329_ac4b_c9b5;
-        let mut table = [0; 256];
-        let mut byte = 0;
-        while byte < 256 {
-            let mut crc = byte as u64;
-            let mut bit = 0;
-            while bit < 8 {
-                crc = if crc & 1 == 1 { (crc >> 1) ^ POLYNOMIAL } else { crc >> 1 };
-                bit += 1;
-            }
-            table[byte] = crc;
-            byte += 1;
-        }
-        table
-    };
-
-    /// Adds bytes to the checksum.
-    pub fn add(&mut self, bytes: &[u8]) {
-        let next = |crc: u64, byte: &u8| Self::TABLE[usize::from(crc.to_le_bytes()[0] ^ byte)] ^ (crc >> 8);
-        self.0 = bytes.iter().fold(self.0, next);
-    }
-
-    /// Returns the checksum.
-    pub fn value(self) -> u64 {
-        self.0
-    }
-}
+/// A [`CRC_64`] that is being computed.
+type Checksum = Digest<'static, u64, Table<16>>;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crate::Value;
 use crate::rdb::input::Input;
 use crate::rdb::read::{DumpValue, DumpVersion, check_type, read_value};
-use crate::rdb::{Crc, RdbError, value_type};
+use crate::rdb::{CRC_64, RdbError, value_type};
 
 /// The format version of Redis 8.8.
 const REDIS_FORMAT_MAX: u16 = 14;
@@ -34,10 +34,9 @@ impl Payload {
         if format > REDIS_FORMAT_MAX && format != VALKEY_FORMAT {
             return None;
         }
-        let mut crc = Crc::default();
-        crc.add(summed);
         let version = DumpVersion::new(format == VALKEY_FORMAT, format.into());
-        (crc.value() == u64::from_le_bytes(*checksum)).then(|| Self { body: payload.slice(..body.len()), version })
+        (CRC_64.checksum(summed) == u64::from_le_bytes(*checksum))
+            .then(|| Self { body: payload.slice(..body.len()), version })
     }
 
     /// Checks whether the value is a stream in the encoding that [`payload_of`](super::payload_of) writes.

@@ -176,7 +176,7 @@ impl Parser {
     /// Validates the checksum, and checks that nothing follows it.
     fn finish(&mut self) -> Result<(), RdbError> {
         self.is_finished = true;
-        let computed = self.input.crc.value();
+        let computed = self.input.crc.clone().finalize();
         // The checksum is 0 if Redis was configured not to compute one.
         if self.version.format >= CHECKSUM_VERSION && ![0, computed].contains(&self.input.number(8)?) {
             return Err(RdbError::ChecksumMismatch);

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::{Crc, DumpKey, Item, Parser, Payload, RdbError};
+use super::{CRC_64, DumpKey, Item, Parser, Payload, RdbError};
 
 /// A dump of Redis 8.8.
 pub const REDIS_8: &[u8] = include_bytes!("fixtures/redis-8.8.rdb");
@@ -35,9 +35,7 @@ pub(super) fn read(dump: &[u8], chunk_len: usize) -> Result<Vec<Item>, RdbError>
 /// Appends the trailer of a `DUMP` payload to a type byte and a value.
 pub fn payload(body: &[u8], format: u16) -> Bytes {
     let summed = [body, &format.to_le_bytes()].concat();
-    let mut crc = Crc::default();
-    crc.add(&summed);
-    [&summed[..], &crc.value().to_le_bytes()].concat().into()
+    [&summed[..], &CRC_64.checksum(&summed).to_le_bytes()].concat().into()
 }
 
 /// Cuts the type byte and the value of each key out of a dump. Panics unless they decode as a payload like the key.

@@ -27,10 +27,10 @@ fn texts(members: Option<Vec<Bytes>>) -> Vec<String> {
 
 #[test]
 fn checksum_matches_redis() {
-    let mut crc = Crc::default();
-    crc.add(b"1234");
-    crc.add(b"56789");
-    assert_eq!(crc.value(), 0xe9c6_d914_c4b8_d9ca);
+    let mut crc = CRC_64.digest();
+    crc.update(b"1234");
+    crc.update(b"56789");
+    assert_eq!(crc.finalize(), 0xe9c6_d914_c4b8_d9ca);
 }
 
 #[test]

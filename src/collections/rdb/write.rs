@@ -4,7 +4,7 @@ use bytes::BufMut;
 
 use crate::Value;
 use crate::rdb::output::{put_length, put_string};
-use crate::rdb::{Crc, MAGIC, opcode, stream, value_type};
+use crate::rdb::{CRC_64, Checksum, MAGIC, opcode, stream, value_type};
 use crate::stream::{InvalidStream, Stream};
 
 /// The RDB version that is written, introduced by Redis 5. It is written before the first stream is known, and Redis
@@ -15,17 +15,16 @@ const PAYLOAD_FORMAT: u16 = 9;
 const STREAM_PAYLOAD_FORMAT: u16 = 10;
 
 /// An incremental dump writer. The caller drains the buffered output periodically with `take`.
-#[derive(Debug)]
 pub struct Writer {
     buffer: Vec<u8>,
-    crc: Crc,
+    crc: Checksum,
 }
 
 impl Default for Writer {
     fn default() -> Self {
         let mut buffer = [&MAGIC[..], VERSION].concat();
         buffer.extend([opcode::SELECT_DB, 0]);
-        Self { buffer, crc: Crc::default() }
+        Self { buffer, crc: CRC_64.digest() }
     }
 }
 
@@ -53,7 +52,7 @@ impl Writer {
 
     /// Removes and returns the buffered output.
     pub fn take(&mut self) -> Vec<u8> {
-        self.crc.add(&self.buffer);
+        self.crc.update(&self.buffer);
         std::mem::take(&mut self.buffer)
     }
 
@@ -61,7 +60,7 @@ impl Writer {
     pub fn end(mut self) -> Vec<u8> {
         self.buffer.push(opcode::END);
         let mut last = self.take();
-        last.put_u64_le(self.crc.value());
+        last.put_u64_le(self.crc.finalize());
         last
     }
 }
@@ -74,9 +73,8 @@ pub fn payload_of(value: &Value) -> Result<Vec<u8>, InvalidStream> {
     let mut out = vec![type_of(value)];
     put_value(&mut out, value)?;
     out.put_u16_le(if matches!(value, Value::Stream(_)) { STREAM_PAYLOAD_FORMAT } else { PAYLOAD_FORMAT });
-    let mut crc = Crc::default();
-    crc.add(&out);
-    out.put_u64_le(crc.value());
+    let checksum = CRC_64.checksum(&out);
+    out.put_u64_le(checksum);
     Ok(out)
 }
 
