@@ -129,8 +129,8 @@ impl BackupDirectory {
             _ if self.unreadable.contains_key(&number) => "has a corrupt or missing manifest",
             None => "is missing",
             Some(parent) if !is_candidate(parent) => "is unfinished or belongs to another series",
-            // Earlier releases wrote no manifest checksum, and always built on the newest complete backup with the same
-            // cluster and scope. If a manifest has no checksum and names an older parent, it must therefore be corrupt.
+            // A backup whose manifest has no checksum always builds on the newest complete backup with the same cluster
+            // and scope. If such a manifest names an older parent, it must therefore be corrupt.
             // Using that parent would silently omit the backups between the parent and `child`.
             Some(_)
                 if !child.manifest.has_checksum

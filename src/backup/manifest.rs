@@ -18,7 +18,7 @@ pub const MANIFEST_FILE: &str = "manifest.json";
 /// The format version that this release writes.
 const VERSION: u32 = 1;
 /// The text that starts the checksum field. This field comes last in the manifest, and its checksum covers all the text
-/// before it. Earlier releases ignore the field, and do not write it.
+/// before it. A stored manifest may lack the field.
 const CHECKSUM_FIELD: &str = "\"checksum\":";
 
 /// An error from decoding a manifest.
@@ -54,10 +54,10 @@ pub struct BackupMetadata {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<Namespace, NamespacePolicy>,
     /// The sites that have their own number of copies. Every namespace has an entry, and `n` in its settings applies to
-    /// each other site. Backups of release 0.2.0 have no entries, and their `n` is the total of all sites.
+    /// each other site. If a manifest has no entries, `n` is the total of all sites.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub site_copies: BTreeMap<Namespace, BTreeMap<Site, u8>>,
-    /// The rate limits of the namespaces. Backups of release 0.2.0 do not contain them.
+    /// The rate limits of the namespaces. A stored manifest may lack them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub rate_limits: BTreeMap<Namespace, RateLimit>,
     /// The namespaces that have a quota or an eviction policy.
@@ -114,7 +114,7 @@ pub struct DataFile {
     /// The number of keys removed since the previous backup.
     #[serde(rename = "gone")]
     pub removed: u64,
-    /// The parts of `keys` and `removed` that are pages of collections. Release 0.3.0 does not record them.
+    /// The parts of `keys` and `removed` that are pages of collections. A stored manifest may lack them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pages: Option<EntryCounts>,
 }
@@ -174,7 +174,7 @@ pub struct Manifest {
     pub next: Option<ResumePoint>,
     /// The data files, in key order.
     pub files: Vec<DataFile>,
-    /// False if the manifest was decoded from an earlier release's file, which has no checksum.
+    /// False if the manifest was decoded from a file without a checksum.
     #[serde(skip)]
     pub has_checksum: bool,
 }

@@ -10,7 +10,6 @@ use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::{Namespace, NodeName, Quota, RateLimit};
 use dynamomini_placement::redis_databases::RedisDatabases;
 use dynamomini_wire::catalog::NamespacesReport;
-use dynamomini_wire::rpc::ServeError;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
@@ -84,10 +83,6 @@ async fn list_on(client: &Client, nodes: &[&NodeName]) -> Result<Vec<NamespacesR
         for response in join_all(nodes.iter().map(|node| client.namespaces_on(node))).await {
             match response {
                 Ok(report) => reports.push(report),
-                // A node of an earlier release has no catalog and cannot list its namespaces, so this is not an error.
-                Err(ClientError::Rejected(ServeError::Unavailable(reason))) => {
-                    tracing::info!(reason, "failed to list the namespaces of a node");
-                }
                 Err(error) => last_error = Some(error),
             }
         }

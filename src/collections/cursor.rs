@@ -10,8 +10,6 @@
 //! | 28 to 52 | The high bits of the hash |
 //! | 24 to 27 | The number of restarts |
 //! | 0 to 23 | The low bits of the ID |
-//!
-//! Release 0.3.0 takes the whole number for a hash. That is correct too, because a step ends exactly at its cursor.
 
 use dynamomini_model::limits;
 

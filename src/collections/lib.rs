@@ -53,8 +53,7 @@ pub const MAGIC: [u8; 4] = [0x89, b'D', b'M', b'c'];
 const _: () = assert!(MAGIC.len() <= dynamomini_model::record::VALUE_PREFIX_LEN);
 /// The format version that this release writes.
 const VERSION: u8 = 1;
-/// The format version of a stream. Older releases ask for an upgrade when they meet it, whereas they would take an unknown
-/// kind for a string.
+/// The format version of a stream. A new kind needs a new version, because a reader takes an unknown kind for a string.
 const STREAM_VERSION: u8 = 3;
 
 /// Checks whether a stored value starts like a stream without pages.

@@ -9,7 +9,7 @@
 //!
 //! The removal of a large range is *deferred* in the same way. It rewrites only the pages at the ends of the range, and
 //! leaves a *backlog* in the root page: the detached subtrees, and the [range tombstones](super::range_tombstones) of a
-//! sorted set. The backlog and the sizes of the primary tree follow the fields that release 0.3.0 knows.
+//! sorted set. The backlog and the sizes of the primary tree are the last fields, and a stored page may lack them.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -322,8 +322,8 @@ impl Paged {
         tree.members_at(shape, indices)
     }
 
-    /// Returns the size of the members, which the root page holds because release 0.3.0 rejects a longer header. If that
-    /// release wrote some of the pages, extrapolates the size from evenly spaced members.
+    /// Returns the size of the members, which the root page holds. If some pages were stored without sizes,
+    /// extrapolates the size from evenly spaced members.
     pub(super) fn estimate_bytes(&self, samples: usize) -> Option<usize> {
         let Header { kind, count, .. } = self.header;
         let size = |indices| Some(self.members_at(indices)?.map(|member| member.encoded_len(kind)).sum::<usize>());

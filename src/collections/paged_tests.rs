@@ -389,7 +389,7 @@ fn scan_of_replaced_collection_ends_and_misses_nothing() {
     }
 }
 
-// Release 0.3.0 continues a scan with the first member whose hash is not below the cursor.
+// A step ends exactly at its cursor: the next one starts with the first member whose hash is not below it.
 #[test]
 fn cursor_separates_the_hashes() {
     let (_, paged) = Memory::create(&Value::Set((0..40_000).map(|number| number.to_string().into()).collect()));

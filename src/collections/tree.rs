@@ -4,8 +4,8 @@
 //! its index or by its sort key, with one page per level. A leaf holds members in the encoding of a small collection.
 //! Pages are read on demand, and a method returns `None` if it needs a page that is not available.
 //!
-//! The list of children is followed by the sizes of their members. Release 0.3.0 ignores these sizes, and drops them from
-//! every page on the path to a leaf that it changes. A size can therefore be unknown, but it is never outdated.
+//! The list of children is followed by the sizes of their members. A stored page may lack them, and then so do
+//! all pages above it. A size can therefore be unknown, but it is never outdated.
 //!
 //! A page that grows too large is split, and an empty page is freed. Pages are never merged. A large removal detaches the
 //! subtrees that it empties, without reading them.
@@ -324,7 +324,7 @@ impl Tree {
     }
 
     /// Returns the size of the leaves. It is unknown for the tree by name of a sorted set, and for as long as a tree has
-    /// pages that release 0.3.0 wrote.
+    /// pages that were stored without sizes.
     pub(super) fn bytes(&self) -> Option<usize> {
         total_bytes(&self.children)
     }

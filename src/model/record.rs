@@ -657,7 +657,7 @@ mod tests {
             prop_assert_eq!(lifetime.value_bytes, state.value_bytes());
         }
 
-        /// A replica on protocol 4 sends whole records for a listing, and a newer one only their headers.
+        /// A listing decodes either a whole record or only its header.
         #[test]
         fn header_decodes_like_its_record(values in prop::collection::vec(prop::option::of(Just(vec![1; 40])), 1..6)) {
             let state = siblings(&values);

@@ -325,7 +325,7 @@ mod tests {
                 drop(decode(&stored.into()).map(|stream| stream.to_value()));
             }
         }
-        // Release 0.3.0 gives this error for every stream, so a string that looks like this is never stored verbatim.
+        // A string that looks like this is never stored verbatim.
         assert_eq!(Value::decode(&valid.slice(..10)), Err(CollectionError::Newer(3)));
     }
 }

@@ -1,5 +1,5 @@
 //! `DUMP` and `RESTORE`. `DUMP` returns a payload in the format of Redis. `RESTORE` also accepts a *native* payload, which is
-//! DynamoMini's stored encoding plus a checksum. `RENAME` sends such payloads, and `DUMP` returned them up to release 0.4.0.
+//! DynamoMini's stored encoding plus a checksum. `RENAME` sends such payloads, and applications may have stored some.
 
 use bytes::Bytes;
 use dynamomini_collections::rdb::{DumpValue, Payload, RdbError, hash_expiry, payload_of};

@@ -117,7 +117,7 @@ pub(crate) fn object(args: &[Bytes], states: Vec<KeyState>) -> CommandResult {
 pub(crate) fn memory(args: &[Bytes], states: Vec<KeyState>) -> CommandResult {
     /// The approximate size of a record apart from its key and value, in bytes.
     const RECORD_OVERHEAD: usize = 64;
-    /// The number of members from which the size of a paged collection of release 0.3.0 is extrapolated.
+    /// The number of members from which the size of a paged collection without stored sizes is extrapolated.
     const DEFAULT_SAMPLES: usize = 5;
     match (&args[1..], &states[..]) {
         ([subcommand, key, options @ ..], [state]) if is(subcommand, "usage") => {

@@ -1,8 +1,8 @@
 //! Site names within zone and namespace names.
 //!
-//! Layouts and gossip records have released encodings without a field for the site. A node's site is therefore a prefix
+//! Layouts and gossip records have fixed encodings without a field for the site. A node's site is therefore a prefix
 //! of its zone (`SITE/ZONE`), and a replica count for one site is listed under `NAMESPACE@SITE`. A cluster that uses
-//! only the default site is encoded exactly as in the releases without sites.
+//! only the default site has neither prefixes nor such entries.
 //!
 //! In the same way, a layout marks an atomic namespace with an entry under `NAMESPACE@*`.
 

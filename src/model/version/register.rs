@@ -2,7 +2,7 @@
 //!
 //! A *proposal* is an ordinary [`Version`] whose dot has the reserved actor [`Actor::REGISTER`] and the ballot as its
 //! counter. A context that covers one ballot covers all lower ones, so [`Siblings::merge`] keeps the proposal with the
-//! highest ballot. Releases that know nothing of consensus therefore store and merge these records correctly.
+//! highest ballot. Repair, hints and transfers therefore need no knowledge of consensus.
 //!
 //! A proposal uses two more fields in a special way:
 //!

@@ -1,7 +1,7 @@
 //! Records that are restored from a backup, or that replace a lost record.
 //!
 //! Both kinds carry a mark in their causal context, under a reserved actor that no version uses. A mark therefore
-//! survives every merge and reaches every replica, also through releases that do not know it.
+//! survives every merge and reaches every replica.
 
 use crate::keyspace::Keyspace;
 use crate::types::{Epoch, NodeId};

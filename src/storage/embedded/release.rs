@@ -5,7 +5,7 @@
 //! Any other file holds a part of the chain of frames, and recovery reports a break in that chain as a loss. The file
 //! before it therefore gets a *bridge*: an empty frame that has the number of the cleaned file's last frame. Recovery reads
 //! a file only up to the frame that the next file follows, so it ignores the bridge until the cleaned file's head is
-//! erased. The log is thus valid at every step, also for releases that never write a bridge.
+//! erased. The log is thus valid at every step.
 
 use std::io;
 

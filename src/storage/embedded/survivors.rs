@@ -10,8 +10,7 @@
 //! 4. The index *adopts* the copies of the records that have not changed since.
 //! 5. The victims are [released](super::release).
 //!
-//! Nothing depends on the survivor file before step 4, so a failure only abandons it. The log is valid at every step, also
-//! for releases that never leave an opening.
+//! Nothing depends on the survivor file before step 4, so a failure only abandons it. The log is valid at every step.
 
 use std::io;
 

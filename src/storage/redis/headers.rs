@@ -2,7 +2,7 @@
 //! header in a separate hash, and a scan of headers reads that instead.
 //!
 //! A stored header counts only while its record is large, so a small write need not remove it. A large record lacks its
-//! header only after an eviction, or if release 0.3.0 or earlier has used the database.
+//! header only after an eviction, or in a database whose format predates headers.
 //! The first scan that meets such a record adds the header.
 
 use bytes::Bytes;

@@ -435,7 +435,7 @@ async fn headers_are_rebuilt_after_an_older_release() {
     let engine = server.open().await;
     engine.write(engine.epoch(), vec![put(1, "a", &old), put(1, "b", &old)]).await.unwrap();
 
-    // An older release replaces a record and the sentinel, but neither the header nor the copy of the sentinel.
+    // A writer that keeps no headers replaces a record and the sentinel, but neither the header nor the copy of the sentinel.
     let link = &inner(&engine).link;
     let mut connection = link.session().await.unwrap().connection;
     link.scripts.replace(&storage_key(1, "a"), &new).exec_async(&mut connection).await.unwrap();
