@@ -92,6 +92,8 @@ pub mod cluster {
     #[doc(inline)]
     pub use dynamomini_wire::catalog::{CatalogOutcome, NamespaceInfo, NamespacesReport};
     #[doc(inline)]
+    pub use dynamomini_wire::error::{ErrorCode, QuorumError, Reason, ServeError, Verb};
+    #[doc(inline)]
     pub use dynamomini_wire::gossip::{
         KeyStatus, KeyringCommand, KeysReport, MemberState, MemberStatus, MembersReport,
     };
@@ -99,8 +101,6 @@ pub mod cluster {
     pub use dynamomini_wire::hints::HintsFor;
     #[doc(inline)]
     pub use dynamomini_wire::layout::{LayoutReport, SafetyOverride};
-    #[doc(inline)]
-    pub use dynamomini_wire::rpc::{QuorumError, ServeError, Verb};
     #[doc(inline)]
     pub use dynamomini_wire::status::{ChangeStatus, LayoutStatus, NodeStatus, PeerStatus, ProcessUsage};
     #[doc(inline)]

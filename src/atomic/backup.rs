@@ -20,9 +20,9 @@ use dynamomini_model::version::Siblings;
 use dynamomini_wire::atomic::{Output, Transaction};
 use dynamomini_wire::backup::{BackupReply, ReadRequest, RecordsPageRequest};
 use dynamomini_wire::blob::Blob;
-use dynamomini_wire::error::ServeError;
+use dynamomini_wire::error::{ServeError, Verb};
 use dynamomini_wire::rpc;
-use dynamomini_wire::rpc::{Fetched, ScanCursor, Verb};
+use dynamomini_wire::rpc::{Fetched, ScanCursor};
 use futures_util::future::{BoxFuture, try_join_all};
 use tokio::time::{Instant, sleep};
 

@@ -296,7 +296,7 @@ impl BatchRunner {
         let attempt = if running.request.is_overdue(index, now) {
             environment.draft.lock().batch.transaction = TransactionState::default();
             let text = "timed out waiting for earlier transactions in the atomic namespace".to_owned();
-            Attempt::failed(ServeError::Overloaded(text))
+            Attempt::failed(ServeError::Overloaded(text.into()))
         } else {
             let Bundle { session, sequence, output_max, .. } = running.request.bundle;
             environment.draft.lock().batch.notifications.source = Source { session, sequence, index };
@@ -436,7 +436,7 @@ impl BatchRunner {
         if is_repeated || changing > 0 && request.bundle.may_write() {
             let recorded = |outcome: &Outcome| match outcome {
                 Ok(output) if output.size() > RECORDED_OUTPUT_MAX => Err(ServeError::Uncertain(
-                    "the command was applied, but its reply did not arrive and was too large to be recorded".to_owned(),
+                    "the command was applied, but its reply did not arrive and was too large to be recorded".into(),
                 )),
                 outcome => outcome.clone(),
             };
@@ -786,7 +786,7 @@ impl BatchRunner {
     /// Fails all requests. `error` says whether the batch may have been applied, which does not concern the requests
     /// that it has not reached.
     pub(super) fn fail(&mut self, error: &ServeError) {
-        let unapplied = if error.may_have_applied() { ServeError::unavailable(error.reason()) } else { error.clone() };
+        let unapplied = if error.may_have_applied() { ServeError::Unavailable(error.reason()) } else { error.clone() };
         for (mut request, _) in self.finished.drain(..) {
             request.respond(Err(error.clone()));
         }
@@ -855,7 +855,9 @@ fn earlier_response(draft: &Draft, bundle: &Bundle) -> Result<Option<Result<Bund
     Ok(record.and_then(|record| match blob::decode::<SessionRecord>(&record.0) {
         Ok(record) if record.sequence < bundle.sequence => None,
         Ok(record) if record.sequence == bundle.sequence => Some(Ok(BundleReply::Done(record.outcomes))),
-        Ok(_) => Some(Err(ServeError::Uncertain("a later bundle of the session has run".to_owned()))),
-        Err(error) => Some(Err(ServeError::Uncertain(format!("the record of the session is unreadable: {error}")))),
+        Ok(_) => Some(Err(ServeError::Uncertain("a later bundle of the session has run".into()))),
+        Err(error) => {
+            Some(Err(ServeError::Uncertain(format!("the record of the session is unreadable: {error}").into())))
+        }
     }))
 }

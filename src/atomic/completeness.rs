@@ -16,9 +16,9 @@ use std::time::Duration;
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_coordinator::{Coordinator, consensus, keyspace};
+use dynamomini_handles::NodeHandles;
 use dynamomini_membership::members::peer::Access;
 use dynamomini_membership::members::peers::{CallOptions, PeerError, unexpected};
-use dynamomini_handles::NodeHandles;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::{Epoch, Namespace, NodeId, PartitionId, Partitions, TraceId};
 use dynamomini_placement::quorum::Quorum;
@@ -304,7 +304,7 @@ impl Completeness {
 pub fn serve(base: &NodeHandles, namespace: &Namespace, partitions: &[PartitionId]) -> Result<Reply, ServeError> {
     if partitions.len() > limits::PARTITIONS_MAX as usize {
         let text = format!("{} partitions in one request, the limit is {}", partitions.len(), limits::PARTITIONS_MAX);
-        return Err(ServeError::Limit(text));
+        return Err(ServeError::Limit(text.into()));
     }
     base.replica.readable_roots(keyspace(&base.view(), namespace)?, partitions).map(Reply::PartitionRoots)
 }

@@ -54,7 +54,7 @@ impl LargeBatch<'_> {
         while timeout_at(due.min(deadline), record.stored()).await.is_err() {
             if deadline <= Instant::now() {
                 let text = "timed out sending large changes to the owners of the atomic namespace";
-                return Err(ServeError::Unavailable(text.to_owned()));
+                return Err(ServeError::Unavailable(text.into()));
             }
             let is_wanted = self.runner.can_defer() && (self.runner.holds_up_others() || !self.inbox.is_empty());
             if !is_wanted || !self.is_limited_by_link() {

@@ -17,9 +17,9 @@ use dynamomini_model::types::{Consistency, NodeId, TraceId};
 use dynamomini_placement::quorum::Quorum;
 use dynamomini_placement::view::ClusterView;
 use dynamomini_wire::atomic::{Bundle, BundleReply, Transaction};
-use dynamomini_wire::error::ServeError;
+use dynamomini_wire::error::{ServeError, Verb};
 use dynamomini_wire::rpc;
-use dynamomini_wire::rpc::{Reply, Verb};
+use dynamomini_wire::rpc::Reply;
 use parking_lot::Mutex;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
@@ -92,8 +92,10 @@ impl Delivery {
             let is_atomic = view.is_atomic(namespace);
             let route = elector.route();
             let mut error = match route {
-                _ if !is_atomic => ServeError::Unavailable(format!("namespace {namespace} is becoming atomic")),
-                None => ServeError::Unavailable(format!("the sequencer of namespace {namespace} is unreachable")),
+                _ if !is_atomic => ServeError::Unavailable(format!("namespace {namespace} is becoming atomic").into()),
+                None => {
+                    ServeError::Unavailable(format!("the sequencer of namespace {namespace} is unreachable").into())
+                }
                 Some(route) => match self.attempt(&elector, route, bundle.clone(), deadline).await {
                     Ok(reply) => return Ok(reply),
                     Err(error) => error,
@@ -108,7 +110,7 @@ impl Delivery {
 
             // The owners may replace the sequencer, or know another way to it. A new route is tried at once.
             let mut poll = None;
-            if is_atomic && !matches!(error, ServeError::Overloaded(_)) {
+            if is_atomic && !error.is_node_overloaded() {
                 poll = timeout_at(retry_until, Box::pin(elector.find_other_route(route))).await.unwrap_or_default();
             }
             if is_atomic && elector.has_other_route(route) && Instant::now() + BACKOFF.0 < retry_until {
@@ -150,7 +152,7 @@ impl Delivery {
         deadline: Instant,
     ) -> Result<BundleReply, ServeError> {
         if !self.coordinator.view().is_atomic(&place.namespace) {
-            return Err(ServeError::Unavailable(format!("namespace {} is not atomic yet", place.namespace)));
+            return Err(ServeError::Unavailable(format!("namespace {} is not atomic yet", place.namespace).into()));
         }
         let elector = self.elector(place);
         let Some(term) = bundle.term else {
@@ -159,7 +161,7 @@ impl Delivery {
             return match Box::pin(self.deliver(place, &mut bundle, deadline)).await {
                 // The sender would withdraw the command without a record, which does not stop the first attempt.
                 Ok(BundleReply::Waiting) if bundle.is_repeated && !was_repeated => {
-                    Err(ServeError::Uncertain("the blocking command was sent more than once".to_owned()))
+                    Err(ServeError::Uncertain("the blocking command was sent more than once".into()))
                 }
                 Ok(reply) => Ok(reply),
                 Err(error) => Err(final_error(&error, bundle.is_repeated)),
@@ -181,7 +183,7 @@ impl Delivery {
             self.attempt(&elector, route, bundle, deadline).await
         } else {
             let name = self.coordinator.view().name_of(route.hop);
-            Err(ServeError::Unavailable(format!("the sequencer {name} is unreachable")))
+            Err(ServeError::Unavailable(format!("the sequencer {name} is unreachable").into()))
         };
         // The sender may be unable to reach a majority for its own poll.
         if result.as_ref().is_err_and(ServeError::is_retryable) {
@@ -279,13 +281,13 @@ impl Delivery {
             match inbox.try_send(request) {
                 Ok(()) => return Ok(()),
                 Err(TrySendError::Full(_)) => {
-                    return Err(ServeError::Overloaded("the sequencer's queue is full".to_owned()));
+                    return Err(ServeError::Overloaded("the sequencer's queue is full".into()));
                 }
                 Err(TrySendError::Closed(returned)) => request = returned,
             }
         }
         if self.coordinator.env.is_stopping() {
-            return Err(ServeError::Unavailable("the node is shutting down".to_owned()));
+            return Err(ServeError::Unavailable("the node is shutting down".into()));
         }
 
         let (inbox, requests) = mpsc::channel(limits::ATOMIC_QUEUED_MAX);
@@ -303,9 +305,9 @@ pub(super) fn final_error(error: &ServeError, may_have_applied: bool) -> ServeEr
     if error.may_have_applied() == may_have_applied {
         error.clone()
     } else if may_have_applied {
-        ServeError::uncertain(error.bare_reason())
+        ServeError::Uncertain(error.bare_reason())
     } else {
-        ServeError::unavailable(error.bare_reason())
+        ServeError::Unavailable(error.bare_reason())
     }
 }
 
@@ -337,11 +339,11 @@ pub(super) fn has_failed_store(coordinator: &Coordinator, owners: &[NodeId]) -> 
 
 fn sequencer_error(view: &ClusterView, node: NodeId, error: PeerError) -> ServeError {
     let reason = error.reason.prefixed(&format!("sequencer at {}: ", view.name_of(node)));
-    if error.maybe_executed { ServeError::uncertain(reason) } else { ServeError::unavailable(reason) }
+    if error.maybe_executed { ServeError::Uncertain(reason) } else { ServeError::Unavailable(reason) }
 }
 
 fn no_response(view: &ClusterView, node: NodeId) -> ServeError {
-    ServeError::Uncertain(format!("the sequencer {} did not respond in time", view.name_of(node)))
+    ServeError::Uncertain(format!("the sequencer {} did not respond in time", view.name_of(node)).into())
 }
 
 #[cfg(test)]

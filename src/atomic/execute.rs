@@ -156,7 +156,7 @@ impl Environment {
     fn interpret<T>(&self, run: impl FnOnce(&dyn Interpreter) -> T) -> Result<T, ServeError> {
         let interpreter = self.interpreter.as_deref();
         let interpreter =
-            interpreter.ok_or_else(|| ServeError::Unavailable("this node cannot run commands yet".to_owned()))?;
+            interpreter.ok_or_else(|| ServeError::Unavailable("this node cannot run commands yet".into()))?;
         // The caller undoes the writes of a failed transaction, so a bug in one command need not fail the others.
         catch_unwind(AssertUnwindSafe(|| run(interpreter)))
             .map_err(|_| ServeError::Internal("the command has panicked".to_owned()))
@@ -198,8 +198,9 @@ impl Environment {
         let entry = self.draft.lock().entry(key);
         let Some(header) = header else { return Ok(Output::Entry(entry)) };
 
-        let too_large =
-            |error| ServeError::Limit(format!("{error}; read it in parts, with commands such as LRANGE or HSCAN"));
+        let too_large = |error| {
+            ServeError::Limit(format!("{error}; read it in parts, with commands such as LRANGE or HSCAN").into())
+        };
         if header.count > limits::COLLECTION_MEMBERS_MAX {
             return Err(too_large(collections::CollectionError::Members(header.count)));
         }
@@ -334,10 +335,13 @@ impl Environment {
             return Err(flushed::in_progress());
         }
         if draft.batch.header.snapshots.len() >= limits::ATOMIC_SNAPSHOTS_MAX {
-            return Err(ServeError::Limit(format!(
-                "the namespace is at its limit of {} concurrent backups and exports",
-                limits::ATOMIC_SNAPSHOTS_MAX
-            )));
+            return Err(ServeError::Limit(
+                format!(
+                    "the namespace is at its limit of {} concurrent backups and exports",
+                    limits::ATOMIC_SNAPSHOTS_MAX
+                )
+                .into(),
+            ));
         }
         let number = draft.batch.next_number();
         let until_ms = self.now_ms + millis(Knob::LeaseTime.time(limits::ATOMIC_SNAPSHOT_LEASE));

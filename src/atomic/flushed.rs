@@ -61,12 +61,12 @@ impl Flushed {
 
 /// Returns the error for a snapshot that would start in the same batch as a `FLUSHDB`.
 pub(super) fn in_progress() -> ServeError {
-    ServeError::Unavailable("the records of a FLUSHDB are still being deleted; try again later".to_owned())
+    ServeError::Unavailable("the records of a FLUSHDB are still being deleted; try again later".into())
 }
 
 /// Returns the error for a step that must wait for the end of a snapshot.
 pub(super) fn postponed() -> ServeError {
-    ServeError::Unavailable("the records of a FLUSHDB are kept until a backup has ended".to_owned())
+    ServeError::Unavailable("the records of a FLUSHDB are kept until a backup has ended".into())
 }
 
 /// Returns the encoded list of the live keys, or [`Output::Done`] if they are unknown or too many.

@@ -48,7 +48,7 @@ pub(super) fn check_unlocked(header: &RegisterHeader) -> Result<(), ServeError> 
 pub(super) fn acquire(draft: &mut DraftState) -> Outcome {
     if draft.batch.header.leases.len() >= limits::ATOMIC_LEASES_MAX {
         let text = format!("the namespace is at its limit of {} concurrent imports", limits::ATOMIC_LEASES_MAX);
-        return Err(ServeError::Limit(text));
+        return Err(ServeError::Limit(text.into()));
     }
     let number = draft.batch.next_number();
     draft.batch.header.leases.push(Lease { number, active_ms: draft.batch.now_ms, state: LeaseState::Acquired });

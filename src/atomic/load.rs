@@ -140,7 +140,7 @@ impl AtomicNamespaces {
 fn check_count(records: usize) -> Result<(), ServeError> {
     if records > limits::RESTORED_RECORDS_MAX {
         let text = format!("{records} records in one request, the limit is {}", limits::RESTORED_RECORDS_MAX);
-        return Err(ServeError::Limit(text));
+        return Err(ServeError::Limit(text.into()));
     }
     Ok(())
 }

@@ -41,7 +41,7 @@ impl AtomicNamespaces {
             let coordinator = atomic.coordinator();
             if keys.len() > limits::BATCH_KEYS_MAX {
                 let text = format!("{} keys in one request, the limit is {}", keys.len(), limits::BATCH_KEYS_MAX);
-                return Err(ServeError::Limit(text));
+                return Err(ServeError::Limit(text.into()));
             }
             let keyspace = keyspace(&coordinator.view(), &namespace)?.clone();
             coordinator.meters.gets.count(keys.len());
@@ -120,7 +120,10 @@ impl AtomicNamespaces {
         let coordinator = self.coordinator();
         let Submission { namespace, key, operation, forwarded, .. } = submission;
         let (Operation::Command(command), None) = (operation, forwarded) else {
-            return respond(Err(ServeError::Unavailable(format!("namespace {namespace} has become atomic"))), &scope);
+            return respond(
+                Err(ServeError::Unavailable(format!("namespace {namespace} has become atomic").into())),
+                &scope,
+            );
         };
         if let Err(error) = check_not_recreated(coordinator, &coordinator.view(), &namespace, scope.borrow()) {
             return respond(Err(error), &scope);

@@ -49,7 +49,7 @@ impl Parking {
     pub(super) fn acquire(&mut self, id: u64, mut request: Request) {
         if self.leases.len() >= limits::ATOMIC_WAITERS_MAX {
             let text = format!("the namespace is at its limit of {} leases of nodes", limits::ATOMIC_WAITERS_MAX);
-            return request.respond(Err(ServeError::Limit(text)));
+            return request.respond(Err(ServeError::Limit(text.into())));
         }
         let lease = NodeLease { expires: request.deadline, replies: 0, renewal: None, ended: VecDeque::new() };
         self.leases.insert(id, lease);

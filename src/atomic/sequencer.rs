@@ -267,7 +267,9 @@ impl Sequencer {
             }
             // A fence voids the acknowledgements that the batch was collecting. Running it again is quicker than
             // failing its bundles, whose senders would poll the owners before they repeat them.
-            Err(ServeError::Unavailable(_)) if self.coordinator.replica.fence_count() != fence_count => {
+            Err(ServeError::Unavailable(reason))
+                if reason.code.is_none() && self.coordinator.replica.fence_count() != fence_count =>
+            {
                 coverage::reached(Branch::AtomicBatchFenced);
                 self.runner.retry(Instant::now());
                 self.runner.drop_abandoned();
@@ -384,7 +386,7 @@ impl Sequencer {
             // After this error, the bundles are repeated, and their batch finds the notifications in the register.
             let receivers = self
                 .publish(publication, Origin::Commit)
-                .map_err(|error| ServeError::uncertain(error.bare_reason()))?;
+                .map_err(|error| ServeError::Uncertain(error.bare_reason()))?;
             self.respond_after_delivery(&awaited, receivers);
         }
         self.context = Some(context);
@@ -438,7 +440,7 @@ impl Sequencer {
 
     fn publish(&mut self, publication: Publication, origin: Origin) -> Result<Vec<Receivers>, ServeError> {
         let publisher = self.coordinator.publisher.get().cloned();
-        let publisher = publisher.ok_or_else(|| ServeError::Unavailable("the node is starting".to_owned()))?;
+        let publisher = publisher.ok_or_else(|| ServeError::Unavailable("the node is starting".into()))?;
         let last = publication.last;
         let items = publication.into_items(&self.place.keyspace, origin);
         let receivers = publisher.publish_committed(items, self.coordinator.timeouts.replica / 2)?;
@@ -781,7 +783,7 @@ impl Sequencer {
         let applied = applying.await;
         self.applying = None;
         let Applied { changes: applied, local_ack } =
-            applied.map_err(|_| ServeError::Unavailable(stopped_midway().to_string()))??;
+            applied.map_err(|_| ServeError::Unavailable(stopped_midway().to_string().into()))??;
         self.completeness.on_applied(local_ack);
         let draft = &mut self.draft;
         draft.mark_applied(&applied);
@@ -826,7 +828,7 @@ impl Sequencer {
 
 /// Returns the error for a bundle whose sequencer the owners have replaced.
 pub(super) fn replaced() -> ServeError {
-    ServeError::Unavailable("the owners of the atomic namespace have chosen another sequencer".to_owned())
+    ServeError::Unavailable("the owners of the atomic namespace have chosen another sequencer".into())
 }
 
 /// Handles a write of the register that has failed with `error`, and repeats it if a new layout has stopped it halfway. The next

@@ -137,7 +137,7 @@ impl Outbox {
                 if first_end + bundle_time * bundles_before > queued.deadline {
                     let text = "the atomic namespace has more commands on large values than it can run within their \
                                 timeout (timeouts.request_ms), so this one was not applied";
-                    drop(queued.respond.send(Err(ServeError::Overloaded(text.to_owned()))));
+                    drop(queued.respond.send(Err(ServeError::Overloaded(text.into()))));
                     continue;
                 }
                 bytes_before += queued.size().min(bundle_bytes);
@@ -293,7 +293,7 @@ impl AtomicNamespaces {
         let queued = self.with_outbox(namespace, |outbox| {
             if outbox.queue.len() >= limits::ATOMIC_QUEUED_MAX {
                 let text = format!("{} transactions are waiting for namespace {namespace}", limits::ATOMIC_QUEUED_MAX);
-                return Err(ServeError::Overloaded(text));
+                return Err(ServeError::Overloaded(text.into()));
             }
             outbox.queue.push_back(Queued { client, transaction, deadline, overtime, respond, withheld_bytes: 0 });
             self.start_sending(outbox);
@@ -303,7 +303,11 @@ impl AtomicNamespaces {
             queued??;
             let Ok(Ok(outcome)) = timeout_at(deadline + overtime, outcome).await else {
                 let text = "timed out waiting for the sequencer of the atomic namespace".to_owned();
-                return Err(if may_write { ServeError::Uncertain(text) } else { ServeError::Unavailable(text) });
+                return Err(if may_write {
+                    ServeError::Uncertain(text.into())
+                } else {
+                    ServeError::Unavailable(text.into())
+                });
             };
             outcome
         }

@@ -380,7 +380,8 @@ fn key(id: u64) -> Bytes {
 }
 
 fn decode(value: &Bytes) -> Result<Changes, ServeError> {
-    blob::decode(value).map_err(|error| ServeError::Unavailable(format!("a staged record is unreadable: {error}")))
+    blob::decode(value)
+        .map_err(|error| ServeError::Unavailable(format!("a staged record is unreadable: {error}").into()))
 }
 
 fn log_fallback(owner: &Owner, error: &PeerError) {
@@ -409,13 +410,13 @@ pub async fn serve(
 ) -> Result<(), ServeError> {
     let place = Place::new(coordinator, &coordinator.view(), &namespace)?;
     let locate = |id| coordinator.locator.locate(&place.keyspace, &key(id)).storage_key;
-    let missing = || ServeError::Unavailable("the staged record is missing".to_owned());
+    let missing = || ServeError::Unavailable("the staged record is missing".into());
     let storage_key = locate(id);
     match step {
         StagedStep::Copy { from } => {
             let options = CallOptions { trace: scope.trace, deadline: scope.deadline, layout: None };
             let record = coordinator.peers.fetch_record(from, key_ref(&storage_key), options).await;
-            let record = record.map_err(|error| ServeError::unavailable(error.reason))?.ok_or_else(missing)?;
+            let record = record.map_err(|error| ServeError::Unavailable(error.reason))?.ok_or_else(missing)?;
             coordinator.replica.apply(Apply::new(storage_key, record)).await
         }
         StagedStep::Derive { base, pieces } => {
@@ -427,7 +428,9 @@ pub async fn serve(
                     Piece::Shared(range) => base.get(range.clone()).ok_or_else(missing)?,
                 };
                 if record.len() + bytes.len() > limits::RECORD_MAX {
-                    return Err(ServeError::Limit(format!("the staged record exceeds {} bytes", limits::RECORD_MAX)));
+                    return Err(ServeError::Limit(
+                        format!("the staged record exceeds {} bytes", limits::RECORD_MAX).into(),
+                    ));
                 }
                 record.extend_from_slice(bytes);
             }

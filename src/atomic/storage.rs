@@ -35,10 +35,8 @@ use dynamomini_storage::StorageKey;
 use dynamomini_wire::atomic::{Entry, StagedRequest, StagedStep};
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::consensus::{Applied, Operation, Submission, Write};
-use dynamomini_wire::error::ServeError;
-use dynamomini_wire::rpc::{
-    Fetched, KeyContext, ReplicaWrite, Reply, Request, ScanCursor, ScanReply, ScanRequest, Verb,
-};
+use dynamomini_wire::error::{ServeError, Verb};
+use dynamomini_wire::rpc::{Fetched, KeyContext, ReplicaWrite, Reply, Request, ScanCursor, ScanReply, ScanRequest};
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -466,7 +464,7 @@ impl Storage {
 
         // An owner may have stored the records, lost its disk, and caught up before the next owner stored them.
         if coordinator.replica.fence_count() != fence_count {
-            return Err(ServeError::Unavailable("an owner is catching up".to_owned()));
+            return Err(ServeError::Unavailable("an owner is catching up".into()));
         }
 
         // Anti-entropy repairs an owner whose messages fail or are dropped here.
@@ -563,7 +561,7 @@ impl Owner {
                 };
                 let merged =
                     timeout_at(options.deadline, coordinator.replica.merge(chunk.iter().map(apply).collect())).await;
-                let merged = merged.map_err(|_| ServeError::Unavailable("the storage is slow".to_owned()))?;
+                let merged = merged.map_err(|_| ServeError::Unavailable("the storage is slow".into()))?;
                 merged.into_iter().try_for_each(|merged| merged.map(drop))?;
                 continue;
             }
@@ -576,7 +574,7 @@ impl Owner {
             };
             let outcomes = coordinator.peers.apply(self.node, chunk.iter().map(write).collect(), options).await?;
             if outcomes.len() != chunk.len() {
-                return Err(ServeError::Unavailable("returned the wrong number of results".to_owned()).into());
+                return Err(ServeError::Unavailable("returned the wrong number of results".into()).into());
             }
             outcomes.into_iter().collect::<Result<(), _>>()?;
         }
@@ -625,7 +623,7 @@ pub(super) fn unapplied(error: ServeError) -> ServeError {
             quorum.may_appear = false;
             ServeError::Quorum(quorum)
         }
-        error if error.may_have_applied() => ServeError::unavailable(error.reason()),
+        error if error.may_have_applied() => ServeError::Unavailable(error.reason()),
         error => error,
     }
 }

@@ -328,7 +328,7 @@ async fn failure_is_uncertain_only_for_bundles_that_ran() {
     let first = fixture.push(Bundle { transactions: vec![(Transaction::StartSnapshot, 0)], ..bundle(1, &[]) });
     let second = fixture.push(bundle(2, &["+k"]));
     fixture.run();
-    fixture.batch.fail(&ServeError::uncertain(Space::error().reason()));
+    fixture.batch.fail(&ServeError::Uncertain(Space::error().reason()));
     assert!(reply(first).unwrap_err().may_have_applied());
     let error = reply(second).unwrap_err();
     assert!(!error.may_have_applied() && error.is_full());

@@ -91,7 +91,7 @@ impl Waiters {
         self.remove(session);
         if self.waiters.len() >= limits::ATOMIC_WAITERS_MAX {
             let text = format!("the namespace is at its limit of {} blocked clients", limits::ATOMIC_WAITERS_MAX);
-            return request.respond(Err(ServeError::Limit(text)));
+            return request.respond(Err(ServeError::Limit(text.into())));
         }
         for key in &wait.keys {
             self.by_key.entry(key.0.clone()).or_default().all.insert(ticket);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use dynamomini_client::{CausalContext, Client, ClientError, Found, GetOptions, PutOptions, ScanOptions};
 use dynamomini_model::types::Consistency;
-use dynamomini_wire::rpc::ServeError;
+use dynamomini_wire::error::ServeError;
 
 use crate::contexts::{ContextCache, WritePlan};
 use crate::data;

@@ -3,10 +3,11 @@
 use dynamomini_model::capacity::NodeCapacity;
 use dynamomini_model::types::NodeName;
 use dynamomini_placement::layout::{Change, Layout};
+use dynamomini_wire::error::ServeError;
 use dynamomini_wire::examine::{ExamineReply, ExamineRequest};
 use dynamomini_wire::gossip::{KeyringCommand, KeysReport, MembersReport};
 use dynamomini_wire::layout::{ChangeRequest, LayoutReply, LayoutReport, LayoutRequest, SafetyOverride};
-use dynamomini_wire::rpc::{Reply, Request, ServeError};
+use dynamomini_wire::rpc::{Reply, Request};
 use dynamomini_wire::status::NodeStatus;
 use dynamomini_wire::sync::{RepairProgress, RepairRequest};
 use dynamomini_wire::tasks::{TaskOrder, TasksReport, TasksRequest};

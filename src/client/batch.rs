@@ -218,7 +218,7 @@ fn item_error(general: &ClientError, last_error: Option<ServeError>, may_have_ap
             ServeError::Quorum(quorum).into()
         }
         (Some(last_error), ClientError::Rejected(error)) if !may_have_applied && error.is_retryable() => {
-            ClientError::Rejected(last_error.into_public())
+            ClientError::Rejected(last_error)
         }
         (_, ClientError::Unreachable(unreachable)) => {
             ClientError::Unreachable(Unreachable { maybe: may_have_applied, ..unreachable.clone() })
@@ -287,7 +287,7 @@ impl<B: Batch> Operation for BatchOperation<B> {
                 }
                 Err(ServeError::Condition(_)) if order == AttemptOrder::Superseded => {
                     let text = "the condition failed in an attempt that has since been repeated";
-                    retry_error = Some(ServeError::Unavailable(text.to_owned()));
+                    retry_error = Some(ServeError::Unavailable(text.into()));
                 }
                 Err(error) if error.is_retryable() => {
                     item.may_have_applied |= B::WRITES && error.may_have_applied();
@@ -357,7 +357,7 @@ impl Client {
                 let can_split = group.len() > 1;
                 for (index, outcome) in group.into_iter().zip(found) {
                     match outcome {
-                        Err(ClientError::Rejected(rpc::ServeError::Limit(_))) if can_split => remaining.push(index),
+                        Err(ClientError::Rejected(ServeError::Limit(_))) if can_split => remaining.push(index),
                         outcome => {
                             let resolve = |found| resolve::apply(self.resolver.as_deref(), &keys[index], found);
                             outcomes.insert(index, outcome.map(resolve));
@@ -438,8 +438,8 @@ impl Client {
 mod tests {
     use dynamomini_model::types::{Epoch, NodeId};
     use dynamomini_model::version::{Actor, Dot, RequestId};
-    use dynamomini_wire::error::QuorumFailure;
-    use dynamomini_wire::rpc::{KeyContext, PutAck, Verb};
+    use dynamomini_wire::error::{QuorumError, Verb};
+    use dynamomini_wire::rpc::{KeyContext, PutAck};
 
     use super::*;
 
@@ -471,7 +471,7 @@ mod tests {
     }
 
     fn quorum_error(may_appear: bool) -> Result<PutAck, ServeError> {
-        let error = QuorumFailure { verb: Verb::Write, needed: 2, got: vec![], missing: vec![], may_appear };
+        let error = QuorumError { verb: Verb::Write, needed: 2, got: vec![], missing: vec![], may_appear, trace: None };
         Err(ServeError::Quorum(Box::new(error)))
     }
 
@@ -488,7 +488,7 @@ mod tests {
         let outcomes = operation.finish(Err(ClientError::Unreachable(general)));
         assert_eq!(outcomes[0].as_ref().unwrap().dot.counter, 1);
         assert!(matches!(&outcomes[1], Err(ClientError::Quorum(error)) if !error.may_appear));
-        assert!(matches!(&outcomes[2], Err(ClientError::Rejected(error)) if *error == limit.clone().into_public()));
+        assert!(matches!(&outcomes[2], Err(ClientError::Rejected(error)) if *error == limit.clone()));
     }
 
     #[test]

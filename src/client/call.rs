@@ -532,7 +532,7 @@ impl<'a> OperationDriver<'a> {
             // was, none of them would still be the latest at its end.
             self.attempt_time_min = self.attempt_time_min.max(2 * latency);
         }
-        if matches!(&result, Ok(Some(ServeError::Overloaded(_)))) {
+        if matches!(&result, Ok(Some(error)) if error.is_node_overloaded()) {
             // Rejections are fast. Record a penalty, so that an overloaded node does not attract more traffic.
             attempt
                 .target
@@ -815,7 +815,7 @@ impl Failures {
                 ServeError::Quorum(error).into()
             }
             Some(error) if !self.may_have_applied && (self.tried.len() == 1 || error.retry_after().is_some()) => {
-                ClientError::Rejected(error.into_public())
+                ClientError::Rejected(error)
             }
             _ => {
                 let Self { may_have_applied, tried, .. } = self;

@@ -7,7 +7,8 @@ use dynamomini_placement::catalog::{Catalog, CatalogChange, CatalogError, Namesp
 use dynamomini_transport::TlsMaterial;
 use dynamomini_transport::identity::KeyHash;
 use dynamomini_wire::catalog::{CatalogOutcome, CatalogReply, CatalogRequest, NamespacesReport};
-use dynamomini_wire::rpc::{Reply, Request, ServeError};
+use dynamomini_wire::error::ServeError;
+use dynamomini_wire::rpc::{Reply, Request};
 
 use crate::call::unexpected;
 use crate::{Client, ClientError};
@@ -136,7 +137,7 @@ impl Client {
         let outcome = match self.catalog_request(node, CatalogRequest::Change(change)).await? {
             CatalogReply::Changed(outcome) => outcome,
             CatalogReply::Impossible(CatalogError::Limit(text)) => {
-                return Err(ClientError::Rejected(ServeError::Limit(text)));
+                return Err(ClientError::Rejected(ServeError::Limit(text.into())));
             }
             CatalogReply::Impossible(error) => {
                 return Err(ClientError::Rejected(ServeError::Invalid(error.to_string())));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use dynamomini_model::types::{Invalid, TraceId};
 use dynamomini_placement::view::ViewError;
 use dynamomini_transport::tls::TlsError;
-use dynamomini_wire::rpc::{QuorumError, ServeError};
+use dynamomini_wire::error::{QuorumError, Reason, ServeError};
 
 /// The error of a failed operation. [`ClientError::is_retryable`] indicates whether a retry may succeed, and
 /// [`ClientError::may_have_applied`] whether a failed write may still take effect.
@@ -222,13 +222,14 @@ fn kind(error: &ServeError) -> ErrorKind {
 }
 
 fn append_trace(error: ServeError, trace: TraceId) -> ServeError {
-    let append = |text: String| format!("{text} (request {trace})");
+    let append = |text: &str| format!("{text} (request {trace})");
+    let extend = |reason: Reason| Reason { text: append(&reason.text), ..reason };
     match error {
-        ServeError::Unavailable(text) => ServeError::Unavailable(append(text)),
-        ServeError::Deadline(text) => ServeError::Deadline(append(text)),
-        ServeError::Internal(text) => ServeError::Internal(append(text)),
-        ServeError::Overloaded(text) => ServeError::Overloaded(append(text)),
-        ServeError::Uncertain(text) => ServeError::Uncertain(append(text)),
+        ServeError::Unavailable(reason) => ServeError::Unavailable(extend(reason)),
+        ServeError::Deadline(text) => ServeError::Deadline(append(&text)),
+        ServeError::Internal(text) => ServeError::Internal(append(&text)),
+        ServeError::Overloaded(reason) => ServeError::Overloaded(extend(reason)),
+        ServeError::Uncertain(reason) => ServeError::Uncertain(extend(reason)),
         ServeError::Invalid(_)
         | ServeError::Limit(_)
         | ServeError::Forbidden(_)
@@ -245,12 +246,6 @@ impl From<ServeError> for ClientError {
             ServeError::Condition(text) => Self::Condition(text),
             error => Self::Rejected(error),
         }
-    }
-}
-
-impl From<dynamomini_wire::error::ServeError> for ClientError {
-    fn from(error: dynamomini_wire::error::ServeError) -> Self {
-        error.into_public().into()
     }
 }
 
@@ -274,22 +269,21 @@ impl From<ViewError> for ClientError {
 
 #[cfg(test)]
 mod tests {
-    use dynamomini_wire::error::ServeError as NodeError;
-    use dynamomini_wire::rpc::Verb;
+    use dynamomini_wire::error::Verb;
 
     use super::*;
 
     #[test]
     fn full_stores_are_recognized_in_rejections_and_quorum_errors() {
-        let full = NodeError::store_full("no space").into_public();
-        let quorum = |reason: String| {
+        let full = ServeError::store_full("no space");
+        let quorum = |reason: Reason| {
             let missing = vec![("n1".parse().unwrap(), reason)];
             let error =
                 QuorumError { verb: Verb::Write, needed: 2, got: vec![], missing, may_appear: false, trace: None };
             ClientError::Quorum(Box::new(error))
         };
-        assert!(quorum(full.to_string()).is_full());
-        assert!(!quorum("is down".to_owned()).is_full());
+        assert!(quorum(full.reason()).is_full());
+        assert!(!quorum("is down".into()).is_full());
         assert!(ClientError::from(full).is_full());
     }
 

@@ -86,10 +86,12 @@ pub fn changes<'a>(
     Box::pin(async move {
         let Ok(_permit) = coordinator.replica.journal().watcher_permits.try_acquire() else {
             let max = limits::KEY_WATCHERS_MAX;
-            return Err(ServeError::Limit(format!("this node already serves {max} key watches, which is the limit")));
+            return Err(ServeError::Limit(
+                format!("this node already serves {max} key watches, which is the limit").into(),
+            ));
         };
 
-        let unavailable = |reason: &str| Err(ServeError::Unavailable(reason.to_owned()));
+        let unavailable = |reason: &str| Err(ServeError::Unavailable(reason.into()));
         tokio::select! {
             biased;
             () = coordinator.env.stopped() => unavailable("the node is shutting down"),

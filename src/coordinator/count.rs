@@ -8,14 +8,14 @@ use std::sync::Arc;
 
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
-use dynamomini_membership::members::peers::{PeerError, empty_response, unexpected};
 use dynamomini_handles::NodeHandles;
+use dynamomini_membership::members::peers::{PeerError, empty_response, unexpected};
 use dynamomini_model::types::{Consistency, Namespace, NodeId, PartitionId};
 use dynamomini_replica::read_gate::ReadScope;
 use dynamomini_replica::summary::KeyTotals;
 use dynamomini_replica::{check_keyspace, storage_error};
-use dynamomini_wire::error::ServeError;
-use dynamomini_wire::rpc::{CountReply, PartitionCount, PartitionCountsRequest, Reply, Request, Verb};
+use dynamomini_wire::error::{ServeError, Verb};
+use dynamomini_wire::rpc::{CountReply, PartitionCount, PartitionCountsRequest, Reply, Request};
 use futures_util::future::{BoxFuture, join_all, try_join_all};
 use smallvec::SmallVec;
 use tokio::time::{Instant, timeout_at};
@@ -157,7 +157,7 @@ async fn request_counts(
     let options = scan.options();
     if node == coordinator.id {
         let counts = timeout_at(options.deadline, partition_counts(coordinator, &request, options.deadline)).await;
-        return Ok(counts.map_err(|_| ServeError::Unavailable("the storage is slow".to_owned()))??);
+        return Ok(counts.map_err(|_| ServeError::Unavailable("the storage is slow".into()))??);
     }
     let expected = request.partitions.len();
     match coordinator.peers.request(node, Request::PartitionCounts(request), options).await? {
@@ -178,7 +178,7 @@ pub fn partition_counts<'a>(
         if partitions.len() > limits::PARTITIONS_MAX as usize {
             let text =
                 format!("{} partitions in one request, the limit is {}", partitions.len(), limits::PARTITIONS_MAX);
-            return Err(ServeError::Limit(text));
+            return Err(ServeError::Limit(text.into()));
         }
         let epoch = base.replica.wait_until_readable(ReadScope::Any, deadline).await?;
         let view = base.view();

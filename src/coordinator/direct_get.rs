@@ -29,10 +29,10 @@ pub async fn direct_get(
     let location = coordinator.locator.locate(keyspace(&view, &namespace)?, &key);
     let is_owner = Owners::at(&view, &namespace, location.position).read.contains(&coordinator.id);
     if layout != view.version() || view.layout().next.is_some() || !is_owner {
-        return Err(ServeError::Unavailable("the owners of the key are changing".to_owned()));
+        return Err(ServeError::Unavailable("the owners of the key are changing".into()));
     }
     if view.is_atomic(&namespace) {
-        return Err(ServeError::Unavailable("an atomic namespace is read through its sequencer".to_owned()));
+        return Err(ServeError::Unavailable("an atomic namespace is read through its sequencer".into()));
     }
     coordinator.meters.direct_gets.increment();
     coordinator.meters.gets.count(usize::from(is_primary));
@@ -43,7 +43,7 @@ pub async fn direct_get(
         Fetched::Missing => None,
         Fetched::Record(record) => Some(record.0),
         Fetched::Unconfirmed | Fetched::Digest(_) => {
-            return Err(ServeError::Unavailable("the key has a consensus round in progress".to_owned()));
+            return Err(ServeError::Unavailable("the key has a consensus round in progress".into()));
         }
     };
 
@@ -52,7 +52,7 @@ pub async fn direct_get(
     let conflict = policy(&view, &namespace)?.conflict;
     let wall_ms = coordinator.env.expiry_ms();
     if state.has_expired(conflict, wall_ms) {
-        return Err(ServeError::Unavailable("the key has expired, and a coordinator must delete it".to_owned()));
+        return Err(ServeError::Unavailable("the key has expired, and a coordinator must delete it".into()));
     }
     let is_small = stored.as_ref().is_none_or(|record| record.len() <= limits::DIRECT_READ_BYTES_MAX);
     let read = (is_primary || is_small).then(|| get::to_get_result(conflict, location.position, &state, wall_ms));
@@ -68,7 +68,7 @@ pub async fn find_duplicates(
     rpc::check_key(&key)?;
     if requests.len() > limits::BATCH_KEYS_MAX {
         let text = format!("{} request IDs in one request, the limit is {}", requests.len(), limits::BATCH_KEYS_MAX);
-        return Err(ServeError::Limit(text));
+        return Err(ServeError::Limit(text.into()));
     }
     let (view, replica) = (coordinator.view(), &coordinator.replica);
     let location = coordinator.locator.locate(keyspace(&view, &namespace)?, &key);

@@ -87,7 +87,7 @@ impl ExpiredRead<'_> {
                 }
                 Err(error) => error,
             };
-            return Err(ServeError::unavailable(
+            return Err(ServeError::Unavailable(
                 error.reason().prefixed("the key has expired, but could not be deleted: "),
             ));
         }

@@ -3,16 +3,16 @@
 
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
+use dynamomini_handles::NodeHandles;
 use dynamomini_membership::members::peer::PeerState;
 use dynamomini_membership::members::peers::{CallOptions, PeerError};
-use dynamomini_handles::NodeHandles;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::{NodeId, TraceId};
 use dynamomini_placement::quorum::Quorum;
 use dynamomini_replica::read_gate::ReadScope;
 use dynamomini_wire::consensus::Applied;
-use dynamomini_wire::error::{ErrorCode, QuorumFailure, ServeError};
-use dynamomini_wire::rpc::{Reply, Verb};
+use dynamomini_wire::error::{ErrorCode, QuorumError, ServeError, Verb};
+use dynamomini_wire::rpc::Reply;
 use tokio::time::Instant;
 
 use crate::call::{PeerCall, Response};
@@ -114,7 +114,7 @@ impl Forwarding {
         let error = match reply {
             Ok(reply) => match reply.error().cloned() {
                 None => return Forward::Finish(Ok(reply)),
-                Some(error) if error.is_unavailable() || matches!(error, ServeError::Overloaded(_)) => {
+                Some(error) if matches!(error, ServeError::Unavailable(_)) || error.is_node_overloaded() => {
                     PeerError { reason: error.bare_reason(), maybe_executed: false }
                 }
                 // A failed condition was decided by consensus, which has also ruled out the earlier attempts.
@@ -136,11 +136,11 @@ impl Forwarding {
                         && error.is_full()
                         && quorum.nodes_with(ErrorCode::StoreFull).any(|full| ClusterHash::node_id(full) != node)
                     {
-                        let quorum = QuorumFailure { may_appear: true, ..(**quorum).clone() };
+                        let quorum = QuorumError { may_appear: true, ..(**quorum).clone() };
                         return Forward::Finish(Err(ServeError::Quorum(Box::new(quorum))));
                     }
                     if !error.is_retryable() {
-                        return Forward::Finish(Err(ServeError::uncertain(error.bare_reason())));
+                        return Forward::Finish(Err(ServeError::Uncertain(error.bare_reason())));
                     }
                     error.into()
                 }

@@ -15,9 +15,9 @@ use dynamomini_replica::locator::{KeyLocation, Owners};
 use dynamomini_replica::stopped_midway;
 use dynamomini_storage::StorageKey;
 use dynamomini_wire::blob::Blob;
-use dynamomini_wire::error::ServeError;
+use dynamomini_wire::error::{ServeError, Verb};
 use dynamomini_wire::rpc;
-use dynamomini_wire::rpc::{GetRequest, KeyContext, KeyRead, SiblingInfo, Verb};
+use dynamomini_wire::rpc::{GetRequest, KeyContext, KeyRead, SiblingInfo};
 use dynamomini_wire::sync::TreeId;
 use futures_util::stream::{FuturesUnordered, Stream};
 use futures_util::{StreamExt, stream};
@@ -90,7 +90,7 @@ impl Get {
     ) -> Result<(Self, Vec<Blob>), ServeError> {
         if keys.len() > limits::BATCH_KEYS_MAX {
             let text = format!("{} keys in one request, the limit is {}", keys.len(), limits::BATCH_KEYS_MAX);
-            return Err(ServeError::Limit(text));
+            return Err(ServeError::Limit(text.into()));
         }
 
         let view = coordinator.view();
@@ -295,7 +295,7 @@ pub async fn collect_within_limit(
 
     outcomes.resize_with(key_count, || {
         let max = limits::BATCH_BYTES_MAX;
-        Err(ServeError::Limit(format!("the values of this request exceed {max} bytes: request fewer keys")))
+        Err(ServeError::Limit(format!("the values of this request exceed {max} bytes: request fewer keys").into()))
     });
     outcomes
 }

@@ -61,8 +61,8 @@ pub use changes::changes;
 pub use coordinator::Coordinator;
 pub use count::{count, partition_counts};
 pub use direct_get::{direct_get, find_duplicates};
-use dynamomini_membership::members::peer::{Access, PeerState};
 use dynamomini_handles::NodeHandles;
+use dynamomini_membership::members::peer::{Access, PeerState};
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::{Consistency, Copies, Namespace, NamespacePolicy, NodeId};
@@ -71,8 +71,7 @@ use dynamomini_placement::ring::Ring;
 use dynamomini_placement::view::ClusterView;
 use dynamomini_replica::locator::Owners;
 use dynamomini_replica::read_gate::ReadScope;
-use dynamomini_wire::error::{ErrorCode, QuorumFailure, Reason, ServeError};
-use dynamomini_wire::rpc::Verb;
+use dynamomini_wire::error::{ErrorCode, QuorumError, Reason, ServeError, Verb};
 pub use expiry::delete_unchanged;
 pub use get::get;
 pub use pass_on::pass_on;
@@ -114,7 +113,7 @@ pub fn check_not_recreated(
 }
 
 pub fn recreated(namespace: &Namespace) -> ServeError {
-    ServeError::Unavailable(format!("namespace {namespace} was dropped after the request was sent"))
+    ServeError::Unavailable(format!("namespace {namespace} was dropped after the request was sent").into())
 }
 
 fn unknown_namespace(view: &ClusterView, namespace: &Namespace) -> ServeError {
@@ -165,7 +164,7 @@ fn quorum_in(view: &ClusterView, ring: &Ring, verb: Verb, level: Consistency) ->
         let text = format!("{letter} requires {needed} replicas, but the cluster has {members} nodes");
         // A node that is not in the layout may not know all members, so its error is retryable.
         let is_in_layout = view.layout().current.has(&view.info().node);
-        return Err(if is_in_layout { ServeError::Invalid(text) } else { ServeError::Unavailable(text) });
+        return Err(if is_in_layout { ServeError::Invalid(text) } else { ServeError::Unavailable(text.into()) });
     }
     Ok(quorum)
 }
@@ -289,5 +288,5 @@ pub fn quorum_error(
     let missing = failures.iter().map(|failure| (view.name_of(failure.node), failure.reason.clone())).collect();
     let responded = responded.into_iter().map(|node| view.name_of(node)).collect();
     let needed = needed.size();
-    ServeError::Quorum(Box::new(QuorumFailure { verb, needed, got: responded, missing, may_appear }))
+    ServeError::Quorum(Box::new(QuorumError { verb, needed, got: responded, missing, may_appear, trace: None }))
 }

@@ -298,7 +298,7 @@ pub(crate) struct Deferred<T>(oneshot::Receiver<Result<T, ServeError>>);
 impl<T> Deferred<T> {
     /// Returns the result, or an error if the step has not finished.
     pub(crate) fn take(&mut self) -> Result<T, ServeError> {
-        let is_slow = |_| ServeError::Unavailable("the coordinator's storage is slow".to_owned());
+        let is_slow = |_| ServeError::Unavailable("the coordinator's storage is slow".into());
         self.0.try_recv().map_err(is_slow)?
     }
 }

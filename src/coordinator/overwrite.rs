@@ -43,7 +43,7 @@ pub(crate) async fn rewrite(write: &KeyWrite, missed: &Context, minted: Minted) 
     let store = async {
         let state = shared.replica.decode(&key.key, &minted.record)?.superseding(missed);
         if state.context().len() > limits::CONTEXT_ACTORS_MAX {
-            return Err(ServeError::Limit("the key's causal context exceeds its limits".to_owned()));
+            return Err(ServeError::Limit("the key's causal context exceeds its limits".into()));
         }
         let record = record::encode(shared.locator.hash(), &key.key, &state);
         shared.replica.apply(Apply::new(key.clone(), record.clone())).await?;
@@ -53,7 +53,7 @@ pub(crate) async fn rewrite(write: &KeyWrite, missed: &Context, minted: Minted) 
     let stored = stored.unwrap_or_else(|_| Err(ServeError::Deadline("the storage is slow".to_owned())));
     // A quorum already stores the write, as a sibling of the versions that it should have replaced.
     stored.map_err(|error| {
-        ServeError::uncertain(
+        ServeError::Uncertain(
             error.reason().prefixed("the write was stored but did not replace all existing versions: "),
         )
     })

@@ -34,7 +34,9 @@ pub async fn pass_on(
 ) -> Result<Vec<Result<Receipts, ServeError>>, ServeError> {
     if items.len() > limits::PROPOSALS_PER_MESSAGE_MAX {
         let max = limits::PROPOSALS_PER_MESSAGE_MAX;
-        return Err(ServeError::Limit(format!("{} relayed records in one message, the limit is {max}", items.len())));
+        return Err(ServeError::Limit(
+            format!("{} relayed records in one message, the limit is {max}", items.len()).into(),
+        ));
     }
 
     let view = coordinator.view();
@@ -62,7 +64,7 @@ async fn pass_on_write(
 ) -> Result<Receipts, ServeError> {
     let view = coordinator.view();
     let storage_key = coordinator.locator.storage_key_of(key)?;
-    let unknown = || ServeError::Unavailable("the record's namespace does not exist on this node".to_owned());
+    let unknown = || ServeError::Unavailable("the record's namespace does not exist on this node".into());
     let tree = coordinator.locator.tree_of(&view, &storage_key).ok_or_else(unknown)?;
 
     // Store the record first, because a hint holds no data and only points to the local record.
@@ -169,7 +171,7 @@ impl StateMachine for SiteVote {
                     step.set_timer(deadline.min(step.now + shared.timeouts.hedge));
                 }
                 // The other owners may store the proposal even if this node fails to.
-                Some(Err(error)) => return self.finish(Err(ServeError::uncertain(error.bare_reason()))),
+                Some(Err(error)) => return self.finish(Err(ServeError::Uncertain(error.bare_reason()))),
                 None => {
                     let receipts = std::mem::take(&mut self.receipts);
                     return self.finish(Ok(receipts));

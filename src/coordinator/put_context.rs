@@ -9,8 +9,8 @@ use dynamomini_model::version::RequestId;
 use dynamomini_placement::quorum::{Quorum, SiteMajorities};
 use dynamomini_placement::view::ClusterView;
 use dynamomini_replica::{OverwriteCutoff, stopped_midway};
-use dynamomini_wire::error::ServeError;
-use dynamomini_wire::rpc::{PutAck, PutItem, PutRequest, Verb, WriteMode};
+use dynamomini_wire::error::{ServeError, Verb};
+use dynamomini_wire::rpc::{PutAck, PutItem, PutRequest, WriteMode};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -102,7 +102,7 @@ fn ttl_start_ms(env: &Env, scope: RequestScope<'_>) -> Result<u64, ServeError> {
 fn check_size(items: &[PutItem]) -> Result<usize, ServeError> {
     if items.len() > limits::BATCH_KEYS_MAX {
         let text = format!("{} keys in one request, the limit is {}", items.len(), limits::BATCH_KEYS_MAX);
-        return Err(ServeError::Limit(text));
+        return Err(ServeError::Limit(text.into()));
     }
 
     let bytes = |item: &PutItem| item.key.len() + item.value.as_ref().map_or(0, |value| value.len());
@@ -112,7 +112,7 @@ fn check_size(items: &[PutItem]) -> Result<usize, ServeError> {
         let max = limits::BATCH_BYTES_MAX;
         let text =
             format!("the keys and values of this request total {total} bytes, the limit is {max}: send fewer keys");
-        return Err(ServeError::Limit(text));
+        return Err(ServeError::Limit(text.into()));
     }
     Ok(total)
 }

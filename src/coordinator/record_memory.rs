@@ -116,7 +116,7 @@ impl RecordMemory {
             }
         };
         let text = "this node has reached its memory limit for large values";
-        timeout_at(deadline, wait).await.map_err(|_| ServeError::Overloaded(text.to_owned()))
+        timeout_at(deadline, wait).await.map_err(|_| ServeError::Overloaded(text.into()))
     }
 
     /// Returns a permit if the free memory suffices for all permits, none of whose records may have arrived yet. The only

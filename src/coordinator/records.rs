@@ -15,9 +15,9 @@ use dynamomini_placement::view::ClusterView;
 use dynamomini_replica::locator::KeyLocator;
 use dynamomini_wire::backup::{BackupReply, ReadRequest, RecordsPageRequest};
 use dynamomini_wire::blob::Blob;
-use dynamomini_wire::error::ServeError;
+use dynamomini_wire::error::{ServeError, Verb};
 use dynamomini_wire::rpc;
-use dynamomini_wire::rpc::{Fetched, Verb};
+use dynamomini_wire::rpc::Fetched;
 use futures_util::future::{BoxFuture, try_join_all};
 
 use crate::read_level::{ReadLevel, ReadMode};
@@ -121,7 +121,7 @@ pub fn read<'a>(
         let ReadRequest { namespace, keys, r } = request;
         if keys.len() > limits::BATCH_KEYS_MAX {
             let text = format!("{} keys in one request, the limit is {}", keys.len(), limits::BATCH_KEYS_MAX);
-            return Err(ServeError::Limit(text));
+            return Err(ServeError::Limit(text.into()));
         }
 
         // Run as background work, so that the replicas do not count it as client load.

@@ -20,9 +20,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use dynamomini_common::limits;
+use dynamomini_handles::NodeHandles;
 use dynamomini_membership::members::peer::Access;
 use dynamomini_membership::members::peers::{CallOptions, PeerError};
-use dynamomini_handles::NodeHandles;
 use dynamomini_model::record;
 use dynamomini_model::types::{Copies, NodeId};
 use dynamomini_model::version::{Dot, Siblings, Stamp};
@@ -35,10 +35,10 @@ use dynamomini_replica::read_gate::ReadScope;
 use dynamomini_storage::StorageKey;
 use dynamomini_wire::backup::{BackupReply, MergeRequest};
 use dynamomini_wire::blob::Blob;
-use dynamomini_wire::error::ServeError;
+use dynamomini_wire::error::{ServeError, Verb};
 use dynamomini_wire::recovery::{DroppedReply, DroppedRequest, KeyVersions};
 use dynamomini_wire::rpc;
-use dynamomini_wire::rpc::{Fetched, ReplicaWrite, Verb};
+use dynamomini_wire::rpc::{Fetched, ReplicaWrite};
 use dynamomini_wire::sync::TreeId;
 use futures_util::future::{BoxFuture, join_all};
 
@@ -92,7 +92,7 @@ pub fn merge<'a>(
         let MergeRequest { namespace, items, w, is_same_cluster } = request;
         if items.len() > limits::RESTORED_RECORDS_MAX {
             let text = format!("{} records in one request, the limit is {}", items.len(), limits::RESTORED_RECORDS_MAX);
-            return Err(ServeError::Limit(text));
+            return Err(ServeError::Limit(text.into()));
         }
 
         let view = base.view();
@@ -133,7 +133,7 @@ pub fn merge<'a>(
             Err(ServeError::Unavailable(format!(
                 "too few owners serve reads to verify the restored keys (not {}); restore again when the nodes are ready",
                 silent.join(", ")
-            )))
+            ).into()))
         };
 
         let before = read_owners(base, &view, &records, options).await;
@@ -161,7 +161,6 @@ pub fn merge<'a>(
                     Ok(()) => drop(stored_by[*index].insert(*node)),
                     // Retrying cannot help a record that exceeds a limit.
                     Err(error @ (ServeError::Limit(_) | ServeError::Invalid(_))) => return Err(error),
-                    Err(error) if error.is_over_quota() => return Err(error),
                     Err(error) if failures.iter().all(|failure| failure.node != *node) => {
                         failures.push(ReplicaFailure { node: *node, reason: error.reason(), maybe_applied: true });
                     }
@@ -288,12 +287,12 @@ async fn send(
     let count = writes.len();
 
     if !base.peer(node).accepts(Access::Write) {
-        return vec![Err(ServeError::Unavailable("does not accept writes".to_owned())); count];
+        return vec![Err(ServeError::Unavailable("does not accept writes".into())); count];
     }
     match base.peers.apply(node, writes, options).await {
         Ok(outcomes) if outcomes.len() == count => outcomes,
-        Ok(_) => vec![Err(ServeError::Unavailable("returned the wrong number of results".to_owned())); count],
-        Err(error) => vec![Err(ServeError::unavailable(error.reason)); count],
+        Ok(_) => vec![Err(ServeError::Unavailable("returned the wrong number of results".into())); count],
+        Err(error) => vec![Err(ServeError::Unavailable(error.reason)); count],
     }
 }
 

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini_common::knobs::Knob;
-use dynamomini_membership::members::peers::{CallOptions, PeerError, unexpected};
 use dynamomini_handles::NodeHandles;
+use dynamomini_membership::members::peers::{CallOptions, PeerError, unexpected};
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::record;
 use dynamomini_model::record::{Outline, RecordError};
@@ -32,10 +32,10 @@ use dynamomini_replica::stats::StorageCall;
 use dynamomini_replica::{check_keyspace, storage_error};
 use dynamomini_storage::{ScanFilter, ScanKeys, ScanPage, StorageKey, StoreError};
 use dynamomini_wire::blob::Blob;
-use dynamomini_wire::error::ServeError;
+use dynamomini_wire::error::{ServeError, Verb};
 use dynamomini_wire::rpc::{
     Fetched, KeyPagesRequest, LivePage, LivePageRequest, PageRequest, Reply, Request, ScanCursor, ScanReply,
-    ScanRequest, Verb,
+    ScanRequest,
 };
 use futures_util::future::{BoxFuture, join_all, try_join_all};
 use futures_util::{FutureExt, StreamExt, stream};
@@ -813,7 +813,7 @@ async fn read_page(
     let page = page.map_err(|error| storage_error(&error))?;
     if page.corrupt_regions > 0 {
         base.replica.report_unreadable(partition, &RecordError::Corrupt);
-        return Err(ServeError::Unavailable("the store's files are corrupt in this range".to_owned()));
+        return Err(ServeError::Unavailable("the store's files are corrupt in this range".into()));
     }
     Ok(page)
 }

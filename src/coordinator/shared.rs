@@ -6,9 +6,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use dynamomini_common::env::{WorkerError, Workers};
+use dynamomini_handles::NodeHandles;
 use dynamomini_membership::members::expiring_flag::ExpiringFlag;
 use dynamomini_membership::members::peer::PeerState;
-use dynamomini_handles::NodeHandles;
 use dynamomini_model::types::NodeId;
 use dynamomini_model::version::RequestId;
 use dynamomini_replica::health_status;
@@ -137,11 +137,14 @@ impl Shared {
         self.script_workers.run(deadline, job).await.map_err(|error| match error {
             WorkerError::Busy => {
                 let limit = limits::SCRIPT_THREADS_MAX;
-                ServeError::Overloaded(format!(
-                    "timed out waiting to start the script: the node is at its limit of {limit} running scripts"
-                ))
+                ServeError::Overloaded(
+                    format!(
+                        "timed out waiting to start the script: the node is at its limit of {limit} running scripts"
+                    )
+                    .into(),
+                )
             }
-            WorkerError::Failed => ServeError::Unavailable("the thread that ran the script has stopped".to_owned()),
+            WorkerError::Failed => ServeError::Unavailable("the thread that ran the script has stopped".into()),
         })
     }
 

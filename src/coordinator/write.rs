@@ -13,8 +13,8 @@ use dynamomini_membership::members::peers::unexpected;
 use dynamomini_model::version::Context;
 use dynamomini_replica::stats::Stage;
 use dynamomini_replica::{Mint, MintProgress, MintReply, MintResult, Minted, stopped_midway};
-use dynamomini_wire::error::ServeError;
-use dynamomini_wire::rpc::{KeyContext, PutAck, PutItem, Reply, Verb};
+use dynamomini_wire::error::{ServeError, Verb};
+use dynamomini_wire::rpc::{KeyContext, PutAck, PutItem, Reply};
 use tokio::time::Instant;
 use tracing::Span;
 
@@ -147,7 +147,7 @@ impl QuorumWrite {
             if request.is_forwarded {
                 let text = "this node cannot coordinate the forwarded write: it is catching up, or the two nodes \
                             disagree about the owners of the key";
-                return Err(ServeError::Unavailable(text.to_owned()));
+                return Err(ServeError::Unavailable(text.into()));
             }
             shared.meters.forwarded.increment();
 
@@ -183,7 +183,7 @@ impl QuorumWrite {
                 self.record_stage(Stage::PutForward, step);
                 return match *reply? {
                     Reply::Put(mut outcomes) if outcomes.len() == 1 => outcomes.remove(0).map(Some),
-                    other => Err(ServeError::uncertain(unexpected(other).reason)),
+                    other => Err(ServeError::Uncertain(unexpected(other).reason)),
                 };
             }
         }

@@ -466,7 +466,7 @@ async fn delete(
         let locator = &coordinator.locator;
         let located = record::position(locator.hash(), &key).zip(locator.storage_key_in(partition, key));
         let Some(((position, storage_key), state)) = located.zip(record::decode_header(&header).ok()) else {
-            results.push(Err(ServeError::Unavailable("the record is unreadable".to_owned())));
+            results.push(Err(ServeError::Unavailable("the record is unreadable".into())));
             continue;
         };
         let mut request_ids = state.requests_seen();

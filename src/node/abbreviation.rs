@@ -75,5 +75,5 @@ async fn fetch(core: &Core, id: ScriptId, sender: NodeId, options: CallOptions) 
         Ok(reply) => reply.error().map_or_else(|| "it is no longer cached".to_owned(), ToString::to_string),
         Err(error) => error.to_string(),
     };
-    Err(ServeError::Unavailable(format!("failed to fetch a script from the sender of the request: {reason}")))
+    Err(ServeError::Unavailable(format!("failed to fetch a script from the sender of the request: {reason}").into()))
 }

@@ -237,7 +237,7 @@ impl Admission {
         let held = HeldReply { admission: self.clone(), frame };
         if !self.headroom.fits(others + bytes, others) {
             self.rejected[Overload::Bytes as usize].increment();
-            return Err(ServeError::Overloaded("this node has reached its memory limit for replies".to_owned()));
+            return Err(ServeError::Overloaded("this node has reached its memory limit for replies".into()));
         }
         self.headroom.take(bytes, others + bytes);
         Ok(Bytes::from_owner(held))
@@ -302,14 +302,17 @@ impl Admission {
     fn reject(&self, reason: Overload) -> ServeError {
         self.rejected[reason as usize].increment();
         let waiting = self.waiting.get();
-        ServeError::Overloaded(match reason {
-            Overload::Full => format!("this node's queue is full, with {waiting} requests waiting"),
-            Overload::Bytes => "this node has reached its memory limit for requests".to_owned(),
-            Overload::Late => {
-                format!("this node has {waiting} requests waiting and cannot respond before the deadline")
+        ServeError::Overloaded(
+            match reason {
+                Overload::Full => format!("this node's queue is full, with {waiting} requests waiting"),
+                Overload::Bytes => "this node has reached its memory limit for requests".to_owned(),
+                Overload::Late => {
+                    format!("this node has {waiting} requests waiting and cannot respond before the deadline")
+                }
+                Overload::Expired => "this node was too busy to start the request before its deadline".to_owned(),
             }
-            Overload::Expired => "this node was too busy to start the request before its deadline".to_owned(),
-        })
+            .into(),
+        )
     }
 
     /// Returns the units of work in progress.

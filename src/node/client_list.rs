@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use dynamomini_common::headroom::Reservation;
+use dynamomini_handles::NodeHandles;
 use dynamomini_membership::members::peer::PeerState;
 use dynamomini_membership::members::peers::{CallOptions, PeerError};
-use dynamomini_handles::NodeHandles;
 use dynamomini_wire::client_list::{ClientQuery, KillFilter};
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::rpc::{Reply, Request};
@@ -45,13 +45,13 @@ impl ClientList {
         let bytes = self.text.len() + lines.len();
         let limit = limits::CLIENT_LIST_BYTES_MAX;
         if bytes > limit {
-            return Err(ServeError::Limit(format!(
-                "the list of clients exceeds {limit} bytes; filter it by TYPE or ID"
-            )));
+            return Err(ServeError::Limit(
+                format!("the list of clients exceeds {limit} bytes; filter it by TYPE or ID").into(),
+            ));
         }
         // The string doubles its capacity when it grows.
         if !self.memory.grow_to(2 * bytes) {
-            return Err(ServeError::Overloaded("the list of clients would exceed this node's memory limit".to_owned()));
+            return Err(ServeError::Overloaded("the list of clients would exceed this node's memory limit".into()));
         }
         self.text.push_str(lines);
         Ok(())
@@ -98,7 +98,9 @@ impl ClientLister {
     ) -> Result<String, ServeError> {
         let Ok(Ok(_permit)) = timeout_at(deadline, self.permits.acquire()).await else {
             let limit = limits::CLIENT_LISTS_MAX;
-            return Err(ServeError::Overloaded(format!("this node collects at most {limit} lists of clients at once")));
+            return Err(ServeError::Overloaded(
+                format!("this node collects at most {limit} lists of clients at once").into(),
+            ));
         };
         let mut list = self.list_node(base, &query)?;
 

@@ -64,7 +64,7 @@ pub(crate) fn check_final(core: Arc<Core>, namespace: Namespace) -> BoxFuture<'s
     Box::pin(async move {
         wait_for_hints(&core).await?;
         let count = count_siblings(&core, &namespace, None).await;
-        reject(&count.map_err(|error| ServeError::Unavailable(error.to_string()))?, &namespace)
+        reject(&count.map_err(|error| ServeError::Unavailable(error.to_string().into()))?, &namespace)
     })
 }
 
@@ -87,7 +87,7 @@ pub(crate) fn check_last_write_wins<'a>(
             return Err(ServeError::Limit(format!(
                 "namespace {namespace} is too large to count its siblings within the timeout; raise the timeout, or \
                  discard any siblings with `dynamomini namespace set --force`"
-            )));
+            ).into()));
         }
         Ok(())
     })
@@ -100,7 +100,7 @@ pub(crate) fn may_add_sibling(put: &ClientPut) -> bool {
 
 /// Returns the error for a request that can be repeated once a conversion has ended.
 pub(crate) fn in_progress(namespace: &Namespace) -> ServeError {
-    ServeError::Unavailable(format!("namespace {namespace} is becoming atomic"))
+    ServeError::Unavailable(format!("namespace {namespace} is becoming atomic").into())
 }
 
 fn keeps_siblings(view: &ClusterView, namespace: &Namespace) -> bool {
@@ -219,7 +219,9 @@ async fn wait_for_hints(core: &Core) -> Result<(), ServeError> {
 
         if began.elapsed() >= STEP_TIMEOUT {
             let holder = view.name_of(members[holder]);
-            return Err(ServeError::Unavailable(format!("{holder} has undelivered hints, which may hold siblings")));
+            return Err(ServeError::Unavailable(
+                format!("{holder} has undelivered hints, which may hold siblings").into(),
+            ));
         }
         sleep(HINT_POLL_INTERVAL).await;
     }
@@ -236,5 +238,5 @@ async fn hints_of(core: &Core, member: NodeId) -> Result<(Vec<HintsFor>, bool), 
         Err(error) => error,
     };
     let name = core.view().name_of(member);
-    Err(ServeError::Unavailable(format!("failed to ask {name} for its hints: {}", error.reason.text)))
+    Err(ServeError::Unavailable(format!("failed to ask {name} for its hints: {}", error.reason.text).into()))
 }

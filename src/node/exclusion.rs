@@ -72,7 +72,7 @@ impl ExclusionState {
     /// Rejects a client's request if the node is excluded. The error is retryable, so the client uses another node.
     pub(crate) fn check(&self, kind: RequestKind) -> Result<(), ServeError> {
         match self.get() {
-            Some(exclusion) if !exclusion.allows(kind) => Err(ServeError::Unavailable(exclusion.to_string())),
+            Some(exclusion) if !exclusion.allows(kind) => Err(ServeError::Unavailable(exclusion.to_string().into())),
             _ => Ok(()),
         }
     }

@@ -31,12 +31,12 @@ use dynamomini_wire::blob::Blob;
 use dynamomini_wire::client_list::{ClientQuery, KillFilter};
 use dynamomini_wire::command::{CommandRequest, Inputs, Interpreter};
 use dynamomini_wire::consensus::Applied;
-use dynamomini_wire::error::{ErrorCode, ServeError};
+use dynamomini_wire::error::{ErrorCode, ServeError, Verb};
 use dynamomini_wire::examine::{ExamineReply, ExamineRequest};
 use dynamomini_wire::properties::{PAGE_COST, RequestKind};
 use dynamomini_wire::rpc::{
     CountReply, CountRequest, GetRequest, KeyRead, PutAck, PutRequest, Reply, Request, ScanReply, ScanRequest, Traced,
-    Verb, WriteMode,
+    WriteMode,
 };
 use dynamomini_wire::script::ScriptRequest;
 use dynamomini_wire::status::ProcessUsage;
@@ -280,7 +280,7 @@ impl LocalClient {
 
     fn interpreter(&self) -> Result<&Arc<dyn Interpreter>, ServeError> {
         let interpreter = self.core().coordinator.interpreter.get();
-        interpreter.ok_or_else(|| ServeError::Unavailable("the node cannot run commands".to_owned()))
+        interpreter.ok_or_else(|| ServeError::Unavailable("the node cannot run commands".into()))
     }
 
     /// Sends a request to the script cache of every other responsive member. Returns the first script source that a
@@ -610,13 +610,13 @@ impl LocalClient {
         let is_down = |name: &&NodeName| self.core().peer(ClusterHash::node_id(name)).state().has_failed();
         let (voters, down) = (view.layout().voters().count(), view.layout().voters().filter(is_down).count());
         if down > 0 && 2 * down >= voters {
-            return Err(ServeError::Unavailable(format!("{down} of the {voters} voting members are down")));
+            return Err(ServeError::Unavailable(format!("{down} of the {voters} voting members are down").into()));
         }
 
         let change = redis_databases::create_database(&view, namespace, first);
         match self.core().rebalancer.change_catalog(&change, deadline).await? {
             Ok(_) | Err(CatalogError::Exists { .. }) => Ok(()),
-            Err(CatalogError::Limit(text)) => Err(ServeError::Limit(text)),
+            Err(CatalogError::Limit(text)) => Err(ServeError::Limit(text.into())),
             Err(error) => Err(ServeError::Invalid(error.to_string())),
         }
     }
@@ -688,7 +688,7 @@ impl LocalClient {
             match core.peers.request(node, request, CallOptions::internal(timeout)).await {
                 Ok(Reply::Examined(ExamineReply::RedisAddress(address))) => address,
                 Ok(other) => return Err(into_error(other)),
-                Err(error) => return Err(ServeError::unavailable(error.reason)),
+                Err(error) => return Err(ServeError::Unavailable(error.reason)),
             }
         };
         Ok(address.map_or(RedisAddress::Disabled, RedisAddress::At))
@@ -710,7 +710,7 @@ impl LocalClient {
                 Ok(SentinelVote { is_ready: status.not_ready.is_empty(), master: vote.map(|(_, id)| NodeId(*id)) })
             }
             Ok(other) => Err(into_error(other)),
-            Err(error) => Err(ServeError::unavailable(error.reason)),
+            Err(error) => Err(ServeError::Unavailable(error.reason)),
         }
     }
 

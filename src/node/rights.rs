@@ -113,7 +113,7 @@ fn check_member(base: &NodeHandles, name: &NodeName) -> Result<(), ServeError> {
         return Ok(());
     }
     let cluster = base.view().info().cluster.clone();
-    Err(ServeError::Unavailable(format!("node {name} is not a member of cluster {cluster}")))
+    Err(ServeError::Unavailable(format!("node {name} is not a member of cluster {cluster}").into()))
 }
 
 #[cfg(test)]

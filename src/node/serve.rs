@@ -435,7 +435,7 @@ impl Serve {
             coverage::reached(Branch::OverdueWrite);
             self.0.meters.overdue_writes.increment();
             let text = "the write was delayed beyond its timeout, and was not applied";
-            return Err(ServeError::Overloaded(text.to_owned()));
+            return Err(ServeError::Overloaded(text.into()));
         }
 
         // The certificate may have been revoked while the request was waiting.
@@ -727,7 +727,7 @@ impl Serve {
     ) -> Result<Reply, ServeError> {
         let core = &self.0;
         if storage_keys.len() > limits::BATCH_KEYS_MAX {
-            return Err(ServeError::Limit("too many keys in one fetch".to_owned()));
+            return Err(ServeError::Limit("too many keys in one fetch".into()));
         }
 
         let storage_keys = storage_keys
@@ -786,7 +786,7 @@ impl Serve {
         if let Some(filters) = filters {
             if filters.len() > limits::LOG_FILTER_MAX {
                 let text = format!("log filters of {} bytes, the limit is {}", filters.len(), limits::LOG_FILTER_MAX);
-                return Err(ServeError::Limit(text));
+                return Err(ServeError::Limit(text.into()));
             }
 
             host.set_log_filters(filters).map_err(ServeError::Invalid)?;

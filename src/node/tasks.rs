@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dynamomini_membership::members::peers::{CallOptions, unexpected};
 use dynamomini_handles::NodeHandles;
+use dynamomini_membership::members::peers::{CallOptions, unexpected};
 use dynamomini_model::types::NodeId;
 use dynamomini_ownership::tasks;
 use dynamomini_repair::{recovery, sync};
@@ -31,7 +31,7 @@ pub(crate) async fn serve(
     if let TaskOrder::Pause(id) | TaskOrder::Resume(id) = &order
         && id.len() > limits::TASK_ID_MAX
     {
-        return Err(ServeError::Limit(format!("task IDs are limited to {} bytes", limits::TASK_ID_MAX)));
+        return Err(ServeError::Limit(format!("task IDs are limited to {} bytes", limits::TASK_ID_MAX).into()));
     }
 
     let found = match &order {

@@ -45,7 +45,7 @@ impl Watchers {
     ) -> Result<Reply, ServeError> {
         let Some(slot) = self.enter(peer.number()) else {
             let text = format!("{} clients are already watching the cluster view on this node", limits::WATCHERS_MAX);
-            return Err(ServeError::Unavailable(text));
+            return Err(ServeError::Unavailable(text.into()));
         };
 
         tokio::select! {

@@ -102,7 +102,7 @@ impl Rebalancer {
     pub(super) fn copy_for(&self, version: u64, absent: Vec<NodeId>) -> Result<LayoutReply, ServeError> {
         let view = self.view();
         if view.version() != version || view.layout().stage() != Some(Stage::Copying) {
-            return Err(ServeError::Unavailable(format!("is not copying for layout version {version}")));
+            return Err(ServeError::Unavailable(format!("is not copying for layout version {version}").into()));
         }
         if absent.len() > view.members().len() || !absent.iter().all(|node| view.members().contains_key(node)) {
             return Err(ServeError::Invalid("the absent nodes are not members".to_owned()));

@@ -80,7 +80,7 @@ impl Rebalancer {
                 Err(ProposeError::Impossible(CatalogError::NoChange(_))) => false,
                 Err(ProposeError::Impossible(error)) => return Ok(Err(error)),
                 Err(ProposeError::Undecided(reason)) => {
-                    return Err(ServeError::Unavailable(format!("{reason}; the change may still take effect")));
+                    return Err(ServeError::Unavailable(format!("{reason}; the change may still take effect").into()));
                 }
             };
             // After a retry, `agree` treats an unknown-namespace error as a sign that the change was already applied. That
@@ -119,7 +119,7 @@ impl Rebalancer {
                 "no majority of the {} voting members is up to date (a member that has lost its data directory counts \
                  once it has caught up); nothing was changed",
                 view.layout().voters().count()
-            ))
+            ).into())
         })
     }
 
@@ -139,11 +139,14 @@ impl Rebalancer {
         let view = self.view();
         let is_silent = |name: &&NodeName| self.peer(ClusterHash::node_id(name)).state() != PeerState::Responsive;
         let silent: Vec<&str> = view.layout().voters().filter(is_silent).map(NodeName::as_str).collect();
-        ServeError::Unavailable(format!(
-            "failed to reach a majority of the {} voting members (no response from: {}); nothing was changed",
-            view.layout().voters().count(),
-            silent.join(", ")
-        ))
+        ServeError::Unavailable(
+            format!(
+                "failed to reach a majority of the {} voting members (no response from: {}); nothing was changed",
+                view.layout().voters().count(),
+                silent.join(", ")
+            )
+            .into(),
+        )
     }
 
     /// Checks whether the change involves a node whose release is too old. If so, returns the error with which the
@@ -185,7 +188,7 @@ impl Rebalancer {
         if layout.voters().filter(|name| !lagging.contains(name)).count() * 2 <= layout.voters().count() {
             let text = "the change was agreed, but no majority of the members has adopted it yet; they will do so \
                         as soon as they are reachable";
-            return Err(ServeError::Unavailable(text.to_owned()));
+            return Err(ServeError::Unavailable(text.into()));
         }
         Ok(lagging)
     }

@@ -131,7 +131,7 @@ impl Rebalancer {
                 Ok(Err(error)) => error.reason.text,
                 Err(_) => "timed out".to_owned(),
             };
-            Err(ServeError::Unavailable(format!("failed to fetch layout version {version}: {reason}")))
+            Err(ServeError::Unavailable(format!("failed to fetch layout version {version}: {reason}").into()))
         })
     }
 }

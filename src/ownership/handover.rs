@@ -142,7 +142,7 @@ impl Rebalancer {
         Err(ServeError::Unavailable(
             "has records from before its removal, which could bring deleted keys back; it can join once its storage \
              has been emptied"
-                .to_owned(),
+                .into(),
         ))
     }
 

@@ -53,10 +53,10 @@ use std::time::Duration;
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::log_limiter::LogLimiter;
+use dynamomini_handles::NodeHandles;
 use dynamomini_membership::members::gossip::ownership_phase;
 use dynamomini_membership::members::peers::{CallOptions, PeerError, Peers, unexpected};
 use dynamomini_membership::swim::ClusterState;
-use dynamomini_handles::NodeHandles;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::{Epoch, NodeId, NodeName};
 use dynamomini_placement::catalog::{Catalog, Proposal};
@@ -148,9 +148,9 @@ impl Rebalancer {
     pub(crate) async fn enforce(&self, version: u64) -> Result<Report, ServeError> {
         let current = self.view().version();
         if current < version {
-            return Err(ServeError::Unavailable(format!(
-                "is still on layout version {current} and has not received version {version} yet"
-            )));
+            return Err(ServeError::Unavailable(
+                format!("is still on layout version {current} and has not received version {version} yet").into(),
+            ));
         }
 
         {
@@ -198,7 +198,7 @@ impl Rebalancer {
             let gate = self.replica.gate();
             gate.wait_for_check(Instant::now() + propose::VOTE_TIMEOUT / 2).await;
             if gate.is_startup_check_pending() && !gate.is_blocked_by_full_disk() {
-                return Err(ServeError::Unavailable("does not vote until it has checked its store".to_owned()));
+                return Err(ServeError::Unavailable("does not vote until it has checked its store".into()));
             }
         }
 
@@ -207,7 +207,7 @@ impl Rebalancer {
         let mut vote = {
             let state = self.ownership.state();
             if state.abstains_until.is_some_and(|until| Instant::now() < until) {
-                return Err(ServeError::Unavailable("has lost its vote file and abstains for 30 seconds".to_owned()));
+                return Err(ServeError::Unavailable("has lost its vote file and abstains for 30 seconds".into()));
             }
             state.vote.clone()
         };
@@ -238,7 +238,7 @@ impl Rebalancer {
 
     async fn prepare(&self, version: u64, ballot: Ballot) -> Result<LayoutReply, ServeError> {
         if version == PROBE_VERSION && self.may_have_forgotten_changes() {
-            return Err(ServeError::Unavailable("may have lost its data directory, and has not caught up".to_owned()));
+            return Err(ServeError::Unavailable("may have lost its data directory, and has not caught up".into()));
         }
         let promise = self.vote(|saved, view| {
             let prepared = saved.vote.prepare(view.layout(), version, ballot)?;

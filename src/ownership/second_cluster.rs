@@ -87,7 +87,7 @@ impl Rebalancer {
         };
         if is_foreign && (self.has_founded_second_cluster() || self.is_from_earlier_cluster(&view)) {
             self.ownership.notify_newer_layout();
-            return Err(ServeError::Unavailable("has lost its disk and has founded a cluster of its own".to_owned()));
+            return Err(ServeError::Unavailable("has lost its disk and has founded a cluster of its own".into()));
         }
         Ok(())
     }
@@ -96,7 +96,7 @@ impl Rebalancer {
     pub(super) async fn check_second_cluster(&self, guard: WriteGuard) -> Result<WriteGuard, ServeError> {
         if !self.has_founded_second_cluster() {
             if !all_trees_built(&self.repairer) {
-                return Err(ServeError::Unavailable("is still reading its store".to_owned()));
+                return Err(ServeError::Unavailable("is still reading its store".into()));
             }
             let view = self.view();
             if !may_hold_records(self, &view) && view.catalog().version == 0 {
@@ -114,6 +114,6 @@ impl Rebalancer {
             let saved = save(&self.ownership.files.founder, &Founded::SecondCluster, guard, &self.env).await;
             track("record the founding of a second cluster", "", &saved.map(drop));
         }
-        Err(ServeError::Unavailable("has founded a second cluster; stop it and empty its storage".to_owned()))
+        Err(ServeError::Unavailable("has founded a second cluster; stop it and empty its storage".into()))
     }
 }

@@ -50,7 +50,7 @@ impl Rebalancer {
                 LayoutRequest::Change(change_request) => match execute_change(self, &change_request, deadline).await {
                     Ok(layout) => LayoutReply::Changed(Box::new(layout)),
                     Err(ProposeError::Impossible(error)) => LayoutReply::Impossible(error),
-                    Err(ProposeError::Undecided(reason)) => return Err(ServeError::Unavailable(reason)),
+                    Err(ProposeError::Undecided(reason)) => return Err(ServeError::Unavailable(reason.into())),
                 },
             })
         })

@@ -124,7 +124,7 @@ pub(super) async fn save<T: Serialize>(
     guard: WriteGuard,
     env: &Env,
 ) -> Result<WriteGuard, ServeError> {
-    let failed = |error| ServeError::Unavailable(format!("failed to write {}: {error}", file.path().display()));
+    let failed = |error| ServeError::Unavailable(format!("failed to write {}: {error}", file.path().display()).into());
     file.save_value(value, guard, env).await.map_err(failed)
 }
 

@@ -70,7 +70,7 @@ impl Tasks {
         let mut next = self.saved().clone();
         if paused && next.paused.len() >= limits::TASKS_PAUSED_MAX {
             let text = format!("{} tasks are already paused: resume one first", limits::TASKS_PAUSED_MAX);
-            return Err(ServeError::Limit(text));
+            return Err(ServeError::Limit(text.into()));
         }
         if !set(&mut next) {
             return Ok(());

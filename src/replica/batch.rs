@@ -385,7 +385,7 @@ impl Planner<'_, '_> {
         check_keyspace(self.context.catalog, &storage_key.key)?;
         let entry = self.entries.get_or_default(storage_key);
         if let Some(format_error) = &entry.format_error {
-            return Err(ServeError::Unavailable(format_error.to_string()));
+            return Err(ServeError::Unavailable(format_error.to_string().into()));
         }
         Ok(entry)
     }
@@ -393,7 +393,7 @@ impl Planner<'_, '_> {
     fn mint(&mut self, mint: &Mint) -> Result<PlannedMint, ServeError> {
         if mint.needs_caught_up && !self.context.is_caught_up {
             let text = "this node's store lost writes while the request was queued; retry on another owner";
-            return Err(ServeError::Unavailable(text.to_owned()));
+            return Err(ServeError::Unavailable(text.into()));
         }
 
         self.admit_client_write(&mint.storage_key, mint.value.is_some())?;
@@ -413,7 +413,7 @@ impl Planner<'_, '_> {
             return latest.ok_or_else(|| {
                 let text =
                     "the write was already applied, and the version that replaced it is no longer stored on this node";
-                ServeError::Unavailable(text.to_owned())
+                ServeError::Unavailable(text.into())
             });
         }
 
@@ -480,7 +480,7 @@ impl Planner<'_, '_> {
             if mint.value.is_some() {
                 check_sibling_limits(&state).map_err(|error| match has_missed_proposal {
                     // The missed proposal has probably replaced these siblings on the other owners.
-                    true => ServeError::Unavailable(format!("this node's record of the key is stale: {error}")),
+                    true => ServeError::Unavailable(format!("this node's record of the key is stale: {error}").into()),
                     false => error,
                 })?;
                 self.check_quota(&mint.storage_key, &state)?;
@@ -488,7 +488,7 @@ impl Planner<'_, '_> {
             if !state.context().is_valid() {
                 let text =
                     "the key's causal context exceeds its limits: use a context returned by a read from this cluster";
-                return Err(ServeError::Limit(text.to_owned()));
+                return Err(ServeError::Limit(text.into()));
             }
             if is_corrupt {
                 self.context.acceptor.mark_corrupt(&mint.storage_key);
@@ -567,7 +567,7 @@ impl Planner<'_, '_> {
         let (hash, acceptor) = (self.context.hash, self.context.acceptor);
         let entry = self.voting_entry(storage_key)?;
         if entry.is_corrupt() || acceptor.is_corrupt(storage_key) {
-            return Err(ServeError::Unavailable("this node's record of the key is corrupt".to_owned()));
+            return Err(ServeError::Unavailable("this node's record of the key is corrupt".into()));
         }
 
         let confirmed = match acceptor.prepare(storage_key, entry.ballot(), ballot) {
@@ -722,7 +722,7 @@ impl Planner<'_, '_> {
         });
         coverage::reached_if(deduplicated, Branch::DelayedDuplicateRemoved);
         if !state.context().is_valid() || state.value_bytes() > limits::RECORD_MAX - limits::RECORD_OVERHEAD_MAX {
-            return Err(ServeError::Limit("the merged record for this key exceeds the record size limits".to_owned()));
+            return Err(ServeError::Limit("the merged record for this key exceeds the record size limits".into()));
         }
 
         // If the merge changed nothing, the received bytes can be stored without encoding them again.
@@ -902,13 +902,13 @@ fn check_sibling_limits(state: &Siblings) -> Result<(), ServeError> {
     let (writes, bytes) = state.writes();
     if writes > limits::SIBLINGS_MAX {
         let max = limits::SIBLINGS_MAX;
-        return Err(ServeError::Limit(format!("the key has reached the limit of {max} siblings: {remedy}")));
+        return Err(ServeError::Limit(format!("the key has reached the limit of {max} siblings: {remedy}").into()));
     }
 
     let max = limits::SIBLINGS_BYTES_MAX;
     if bytes > max {
         let text = format!("the key's siblings would total {bytes} bytes, above the limit of {max}: {remedy}");
-        return Err(ServeError::Limit(text));
+        return Err(ServeError::Limit(text.into()));
     }
     Ok(())
 }

@@ -180,7 +180,7 @@ impl DedupTable {
         let max = limits::PENDING_RETRY_MARKERS_MAX;
         if self.pending_markers.len() >= max {
             let text = format!("{max} retried writes are waiting to be stored, which is the limit");
-            return Err(ServeError::Overloaded(text));
+            return Err(ServeError::Overloaded(text.into()));
         }
         self.pending_markers.push(fingerprint);
         Ok(())

@@ -35,7 +35,7 @@ impl Replica {
         self.locator.check_partition(partition)?;
         if keys.len() > limits::DROPPED_KEYS_MAX {
             let text = format!("{} keys in one message, the limit is {}", keys.len(), limits::DROPPED_KEYS_MAX);
-            return Err(ServeError::Limit(text));
+            return Err(ServeError::Limit(text.into()));
         }
 
         let tree = TreeId { partition, copies };
@@ -74,7 +74,7 @@ impl Replica {
         let frontier = frontiers.values().copied().max().unwrap_or_default();
 
         if self.epoch() != epoch {
-            return Err(ServeError::Unavailable("the storage epoch changed".to_owned()));
+            return Err(ServeError::Unavailable("the storage epoch changed".into()));
         }
         Ok(DroppedReply { frontier, dropped })
     }

@@ -12,14 +12,14 @@ pub(super) const UNKNOWN_OUTCOME_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the error for a request that arrives during shutdown.
 pub(super) fn shutting_down() -> ServeError {
-    ServeError::Unavailable("the node is shutting down".to_owned())
+    ServeError::Unavailable("the node is shutting down".into())
 }
 
 /// Converts a storage error from an operation that wrote nothing.
 pub fn storage_error(error: &StoreError) -> ServeError {
     match error {
         StoreError::Full(detail) => ServeError::store_full(detail),
-        _ => ServeError::Unavailable(format!("storage: {error}")),
+        _ => ServeError::Unavailable(format!("storage: {error}").into()),
     }
 }
 
@@ -37,12 +37,12 @@ pub(super) fn is_uncertain(error: &StoreError) -> bool {
 
 /// Converts a storage error from a write, which may have been applied.
 pub(super) fn write_error(error: &StoreError) -> ServeError {
-    if is_uncertain(error) { ServeError::Uncertain(format!("storage: {error}")) } else { storage_error(error) }
+    if is_uncertain(error) { ServeError::Uncertain(format!("storage: {error}").into()) } else { storage_error(error) }
 }
 
 /// Returns the error for a write that was in progress when the node stopped.
 pub fn stopped_midway() -> ServeError {
-    ServeError::Uncertain("the node stopped while the write was in progress".to_owned())
+    ServeError::Uncertain("the node stopped while the write was in progress".into())
 }
 
 /// Rejects a key whose keyspace was dropped or is not known yet. A coordinator may not know yet that a namespace was
@@ -52,5 +52,5 @@ pub fn check_keyspace(catalog: &Catalog, key: &[u8]) -> Result<(), ServeError> {
         return Ok(());
     }
     let name = record::namespace_of(key).unwrap_or_default();
-    Err(ServeError::Unavailable(format!("namespace {name} was dropped or is not known yet")))
+    Err(ServeError::Unavailable(format!("namespace {name} was dropped or is not known yet").into()))
 }

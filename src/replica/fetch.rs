@@ -248,7 +248,7 @@ impl Replica {
             return Ok(());
         }
         Err(ServeError::Unavailable(
-            "the local record may be outdated after corruption; its repair needs all other owners".to_owned(),
+            "the local record may be outdated after corruption; its repair needs all other owners".into(),
         ))
     }
 

@@ -100,7 +100,7 @@ impl Replica {
             if self.gate.is_blocked_by_full_disk() {
                 let text = "storage: the disk is too full to record that this node has started; writes resume when space \
                      is freed";
-                return Err(ServeError::Unavailable(text.to_owned()));
+                return Err(ServeError::Unavailable(text.into()));
             }
             if self.gate.is_startup_check_pending() {
                 return Err(self.gate.read_rejection());

@@ -516,7 +516,7 @@ impl Replica {
 
     fn unreadable(&self, key: &[u8], error: &RecordError) -> ServeError {
         self.report_unreadable(self.trees.partition_of(key), error);
-        ServeError::Unavailable(format!("the local record is unreadable: {error}"))
+        ServeError::Unavailable(format!("the local record is unreadable: {error}").into())
     }
 
     /// Counts and logs an unreadable record, and marks its hash tree for a rebuild.

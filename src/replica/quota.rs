@@ -173,7 +173,7 @@ impl Replica {
     pub fn idle_times(&self, hashes: &[u64]) -> Result<Vec<Option<u64>>, ServeError> {
         if hashes.len() > limits::EVICTION_SAMPLE_MAX {
             let text = format!("{} keys in one request, the limit is {}", hashes.len(), limits::EVICTION_SAMPLE_MAX);
-            return Err(ServeError::Limit(text));
+            return Err(ServeError::Limit(text.into()));
         }
         let wall_ms = self.env.wall_ms();
         Ok(hashes.iter().map(|hash| self.usage.idle_ms(*hash, wall_ms)).collect())

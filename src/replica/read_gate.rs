@@ -287,7 +287,7 @@ impl ReadGate {
     pub(super) fn check_may_vote(&self, trees: &Trees, key: &StorageKey) -> Result<(), ServeError> {
         if self.has_unverified() && trees.tree_of(&key.key).is_none_or(|tree| self.state().unverified.contains(&tree)) {
             let text = "this node does not vote until a majority of the key's owners has verified its store";
-            return Err(ServeError::Unavailable(text.to_owned()));
+            return Err(ServeError::Unavailable(text.into()));
         }
         Ok(())
     }
@@ -459,7 +459,7 @@ impl ReadGate {
             RecoveryPhase::Serving => "the storage epoch changed during the read; please retry",
         };
         let text = format!("this node cannot serve reads now: {reason}");
-        if self.is_long_closed() { ServeError::recovery_delayed(&text) } else { ServeError::Unavailable(text) }
+        if self.is_long_closed() { ServeError::recovery_delayed(&text) } else { ServeError::Unavailable(text.into()) }
     }
 }
 

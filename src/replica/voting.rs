@@ -161,7 +161,9 @@ impl Replica {
     ) -> Result<Vec<Result<Vote, ServeError>>, ServeError> {
         if accepts.len() > limits::PROPOSALS_PER_MESSAGE_MAX {
             let max = limits::PROPOSALS_PER_MESSAGE_MAX;
-            return Err(ServeError::Limit(format!("{} proposals in one message, the limit is {max}", accepts.len())));
+            return Err(ServeError::Limit(
+                format!("{} proposals in one message, the limit is {max}", accepts.len()).into(),
+            ));
         }
 
         self.wait_until_readable(ReadScope::Any, deadline).await?;
@@ -222,7 +224,7 @@ impl Replica {
         });
         complete
             .filter(|complete| record::check(self.locator.hash(), &key.key, complete).is_ok())
-            .ok_or_else(|| ServeError::Unavailable("this replica lacks the proposed value".to_owned()))
+            .ok_or_else(|| ServeError::Unavailable("this replica lacks the proposed value".into()))
     }
 
     /// Votes on up to [`limits::PROPOSALS_PER_MESSAGE_MAX`] proposals. Returns one vote per proposal, in order.

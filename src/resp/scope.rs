@@ -27,9 +27,9 @@ use dynamomini_transport::{Identity, Permission};
 use dynamomini_wire::blob;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::command::{CommandRequest, Expiry, LiveValue, Watch};
-use dynamomini_wire::error::ServeError;
+use dynamomini_wire::error::{ServeError, Verb};
 use dynamomini_wire::rpc::{
-    GetRequest, KeyContext, KeyRead, PutItem, PutRequest, SiblingInfo, Verb, WriteMode, check_key, check_value,
+    GetRequest, KeyContext, KeyRead, PutItem, PutRequest, SiblingInfo, WriteMode, check_key, check_value,
 };
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
@@ -176,7 +176,7 @@ impl CommandScope {
     /// a step that begins after the pause has a new deadline although the client may have given up.
     pub(super) fn check_not_paused(&self) -> Result<(), ServeError> {
         if late::was_paused_since(&self.server, self.started) {
-            return Err(ServeError::Unavailable("the node was paused while it ran the command".to_owned()));
+            return Err(ServeError::Unavailable("the node was paused while it ran the command".into()));
         }
         Ok(())
     }
@@ -605,7 +605,7 @@ impl CommandScope {
                 // Report an uncertain outcome if an earlier attempt may have written something. This also applies to a
                 // failed condition, because the earlier attempt may itself have made the condition fail.
                 let is_misleading = (any_written || retry) && !error.may_have_applied();
-                return Err(if is_misleading { ServeError::uncertain(error.bare_reason()) } else { error });
+                return Err(if is_misleading { ServeError::Uncertain(error.bare_reason()) } else { error });
             }
             // The owners need to remember only the attempts that may have been applied.
             if !retry {

@@ -348,10 +348,12 @@ impl Server {
             // it.
             _ if !self.is_unused(namespace) => Ok(()),
             Ok(Ok(())) => Ok(()),
-            Ok(Err(ServeError::Unavailable(cause))) => Err(ServeError::Unavailable(explain(&cause))),
-            Ok(Err(ServeError::Limit(cause) | ServeError::Invalid(cause))) => Err(ServeError::Invalid(explain(&cause))),
-            Ok(Err(error)) => Err(ServeError::Unavailable(explain(&error.to_string()))),
-            Err(_) => Err(ServeError::Unavailable(explain("no majority of the nodes responded in time"))),
+            Ok(Err(ServeError::Unavailable(cause))) => Err(ServeError::Unavailable(explain(&cause).into())),
+            Ok(Err(error @ (ServeError::Limit(_) | ServeError::Invalid(_)))) => {
+                Err(ServeError::Invalid(explain(&error.to_string())))
+            }
+            Ok(Err(error)) => Err(ServeError::Unavailable(explain(&error.to_string()).into())),
+            Err(_) => Err(ServeError::Unavailable(explain("no majority of the nodes responded in time").into())),
         }
     }
 

@@ -519,9 +519,7 @@ impl RegisterHeader {
 
     /// Returns the error for a register that cannot be decoded.
     pub fn unknown_format() -> ServeError {
-        ServeError::Unavailable(
-            "the register of the atomic namespace has an unknown format; upgrade this node".to_owned(),
-        )
+        ServeError::Unavailable("the register of the atomic namespace has an unknown format; upgrade this node".into())
     }
 }
 

@@ -1,160 +1,184 @@
-//! The errors of requests as nodes and clients handle them, and validation of key and value sizes.
+//! The error of a request, and validation of key and value sizes.
 //!
-//! Decisions depend on the variant of a [`ServeError`] and on its [`ErrorCode`], never on its message. An error is
-//! encoded in its [public form](ServeError::into_public), and its codes follow in an
-//! [optional field](crate::fields). Without that field, as from a stored record, the public form
-//! derives the codes.
+//! Decisions depend on the variant of a [`ServeError`] and on its [`ErrorCode`], never on its message. The variant alone
+//! says whether a retry is safe. The positional encoding has only the variant and the message, and the codes follow in an
+//! [optional field](crate::fields).
 
 use std::fmt;
 use std::time::Duration;
 
 use dynamomini_common::limits;
-use dynamomini_model::types::NodeName;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use dynamomini_model::types::{NodeName, TraceId};
+use serde::{Deserialize, Serialize};
 
 pub use crate::error_code::{ErrorCode, Reason};
-use crate::public_error::{
-    LOADING, OVER_QUOTA, QuorumError, RATE_LIMITED, RECOVERY_DELAYED, RETRY_AFTER, STORE_FULL,
-    ServeError as PublicError, TRANSACTION_LIMIT, Verb, replica_code,
+use crate::error_phrases::{
+    self, LOADING, OVER_QUOTA, RATE_LIMITED, RECOVERY_DELAYED, RETRY_AFTER, STORE_FULL, TRANSACTION_LIMIT,
 };
 
 /// The error of a request, or of one key in a request. The variants differ in how the caller can react.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, thiserror::Error)]
 pub enum ServeError {
     /// The request is invalid and will never succeed unchanged.
+    #[error("{0}")]
     Invalid(String),
     /// A limit was exceeded. The message names the limit.
-    Limit(String),
+    #[error("{0}")]
+    Limit(#[serde(deserialize_with = "error_phrases::limit")] Reason),
     /// The certificate does not permit the request.
+    #[error("not permitted: {0}")]
     Forbidden(String),
     /// Too few replicas responded.
-    Quorum(Box<QuorumFailure>),
+    #[error(transparent)]
+    Quorum(#[from] Box<QuorumError>),
     /// The node cannot serve the request now, but another node may.
-    Unavailable(String),
+    #[error("{}", describe_unavailable(.0))]
+    Unavailable(#[serde(deserialize_with = "error_phrases::unavailable")] Reason),
     /// The deadline passed; a write may have been applied.
+    #[error("deadline exceeded: {0}")]
     Deadline(String),
     /// An internal error, which indicates a bug in the server. A write may have been applied.
+    #[error("internal error, please report: {0}")]
     Internal(String),
     /// A write failed partway and may have been applied.
-    Uncertain(String),
+    #[error("{0}; the write may still appear")]
+    Uncertain(#[serde(deserialize_with = "error_phrases::replica_failure")] Reason),
     /// The condition of a write did not hold, and nothing was written.
+    #[error("{0}")]
     Condition(String),
-    /// The node is overloaded and did not execute the request. Retry later or on another node.
-    Overloaded(String),
+    /// The node is overloaded and did not execute the request. Retry later or on another node. If the cause is a rate
+    /// limit, [`ServeError::retry_after`] returns a delay.
+    #[error("{}", describe_overload(.0))]
+    Overloaded(#[serde(deserialize_with = "error_phrases::overloaded")] Reason),
     /// The request was not executed, because the sender's layout is older than the given version.
+    #[error("the coordinator's layout is older than version {0}; retry the request")]
     OldLayout(u64),
-    /// The cause has an [`ErrorCode`]. Each code has a constructor, such as [`ServeError::store_full`].
-    Coded(Box<CodedError>),
 }
 
-/// An error whose cause has a code.
-#[derive(Debug, Clone, PartialEq)]
-pub struct CodedError {
-    /// The cause.
-    pub code: ErrorCode,
-    message: String,
-    may_have_applied: bool,
-}
-
-/// Details of a failure to reach a quorum.
-#[derive(Debug, Clone, PartialEq)]
-pub struct QuorumFailure {
-    /// Whether the operation was a read or a write.
-    pub verb: Verb,
-    /// The number of responses required.
-    pub needed: u8,
-    /// The nodes that responded successfully.
-    pub got: Vec<NodeName>,
-    /// The nodes that failed or did not respond, each with the reason.
-    pub missing: Vec<(NodeName, Reason)>,
-    /// Whether a write may still become visible, because some replica has or may have stored it.
-    pub may_appear: bool,
-}
-
-impl QuorumFailure {
-    fn into_public(self) -> QuorumError {
-        let Self { verb, needed, got, missing, may_appear } = self;
-        let missing = missing.into_iter().map(|(node, reason)| (node, reason.text)).collect();
-        QuorumError { verb, needed, got, missing, may_appear, trace: None }
-    }
-
-    /// Returns the nodes that have failed with this code.
-    pub fn nodes_with(&self, code: ErrorCode) -> impl Iterator<Item = &NodeName> {
-        self.missing.iter().filter(move |(_, reason)| reason.code == Some(code)).map(|(node, _)| node)
+fn describe_unavailable(reason: &Reason) -> String {
+    match reason.code {
+        // Any other node would send the write to the same full owners.
+        Some(ErrorCode::StoreFull) => reason.to_string(),
+        _ => format!("{reason}; try another node"),
     }
 }
 
-impl Reason {
-    /// Returns the reason why a write is not sent to a node that has reported that its store rejects writes.
-    pub fn read_only() -> Self {
-        Self { text: format!("{STORE_FULL} or read-only"), code: Some(ErrorCode::StoreFull) }
+fn describe_overload(reason: &Reason) -> String {
+    match reason.code {
+        Some(ErrorCode::RateLimited { .. }) => reason.to_string(),
+        _ => format!("overloaded: {reason}; try another node, or later"),
     }
 }
 
 impl ServeError {
-    /// Returns the error for a request that depends on the time, at a node that has read no other member's clock.
-    #[doc(hidden)]
-    pub fn unknown_time() -> Self {
-        Self::Unavailable("this node has not reached another member to check its clock".to_owned())
+    /// Returns the code, if the cause has one. The nodes in a quorum failure have their own codes.
+    pub fn code(&self) -> Option<ErrorCode> {
+        match self {
+            Self::Limit(reason) | Self::Unavailable(reason) | Self::Uncertain(reason) | Self::Overloaded(reason) => {
+                reason.code
+            }
+            _ => None,
+        }
     }
 
-    fn coded(code: ErrorCode, message: String) -> Self {
-        Self::Coded(Box::new(CodedError { code, message, may_have_applied: false }))
+    /// Returns the time to wait before a retry if the request exceeded a rate limit, and `None` for any other error.
+    pub fn retry_after(&self) -> Option<Duration> {
+        self.code()?.retry_after()
+    }
+
+    /// Returns whether a write failed only because stores are out of memory or disk space. Other nodes may have space, but
+    /// repeating the write at the same nodes does not help until data is deleted.
+    pub fn is_full(&self) -> bool {
+        match self {
+            Self::Quorum(quorum) => {
+                !quorum.missing.is_empty() && quorum.nodes_with(ErrorCode::StoreFull).count() == quorum.missing.len()
+            }
+            _ => self.code() == Some(ErrorCode::StoreFull),
+        }
+    }
+
+    /// Returns whether a write was rejected because its namespace has reached its quota.
+    pub fn is_over_quota(&self) -> bool {
+        self.code() == Some(ErrorCode::OverQuota)
+    }
+
+    /// Returns whether a request was rejected because its atomic namespace is being restored.
+    pub fn is_loading(&self) -> bool {
+        self.code() == Some(ErrorCode::Loading)
+    }
+
+    /// Returns whether a write may have been applied despite this error.
+    pub fn may_have_applied(&self) -> bool {
+        match self {
+            Self::Quorum(quorum) => quorum.may_appear,
+            Self::Deadline(_) | Self::Uncertain(_) | Self::Internal(_) => true,
+            Self::Invalid(_)
+            | Self::Limit(_)
+            | Self::Forbidden(_)
+            | Self::Unavailable(_)
+            | Self::Condition(_)
+            | Self::Overloaded(_)
+            | Self::OldLayout(_) => false,
+        }
+    }
+
+    /// Returns whether the same request may succeed later or on another node.
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Quorum(_)
+            | Self::Unavailable(_)
+            | Self::Deadline(_)
+            | Self::Uncertain(_)
+            | Self::Overloaded(_)
+            | Self::OldLayout(_) => true,
+            Self::Invalid(_) | Self::Limit(_) | Self::Forbidden(_) | Self::Internal(_) | Self::Condition(_) => false,
+        }
+    }
+}
+
+#[doc(hidden)]
+impl ServeError {
+    /// Returns the error for a request that depends on the time, at a node that has read no other member's clock.
+    pub fn unknown_time() -> Self {
+        Self::Unavailable("this node has not reached another member to check its clock".into())
     }
 
     /// Creates the error for a write that a store has no memory or disk space for.
     pub fn store_full(detail: &str) -> Self {
-        Self::coded(ErrorCode::StoreFull, format!("storage: {STORE_FULL}: {detail}"))
+        Self::Unavailable(Reason::coded(ErrorCode::StoreFull, format!("storage: {STORE_FULL}: {detail}")))
     }
 
     /// Creates the error of a node that has been recovering for longer than a restart takes.
     pub fn recovery_delayed(rejection: &str) -> Self {
-        Self::coded(ErrorCode::RecoveryDelayed, format!("{rejection}, and {RECOVERY_DELAYED}"))
+        Self::Unavailable(Reason::coded(ErrorCode::RecoveryDelayed, format!("{rejection}, and {RECOVERY_DELAYED}")))
     }
 
     /// Creates the error for a request to an atomic namespace that is being restored.
     pub fn loading() -> Self {
-        Self::coded(ErrorCode::Loading, LOADING.to_owned())
+        Self::Unavailable(Reason::coded(ErrorCode::Loading, LOADING.to_owned()))
     }
 
     /// Creates the error for a write to a namespace that has reached its quota.
     pub fn over_quota(detail: &str) -> Self {
-        Self::coded(ErrorCode::OverQuota, format!("{OVER_QUOTA}: {detail}"))
+        Self::Limit(Reason::coded(ErrorCode::OverQuota, format!("{OVER_QUOTA}: {detail}")))
     }
 
     /// Creates the error for a transaction that is too large. `excess` continues the sentence "the transaction would".
     pub fn transaction_too_large(excess: &str) -> Self {
-        Self::coded(ErrorCode::TransactionTooLarge, format!("{TRANSACTION_LIMIT} {excess}"))
+        Self::Limit(Reason::coded(ErrorCode::TransactionTooLarge, format!("{TRANSACTION_LIMIT} {excess}")))
     }
 
     /// Creates the error for a transaction that needs more memory than its sequencer has free.
     pub fn transaction_out_of_memory() -> Self {
         let excess = "need more memory than the node can spare; split it, or raise the memory limit";
-        Self::coded(ErrorCode::TransactionOutOfMemory, format!("{TRANSACTION_LIMIT} {excess}"))
+        Self::Limit(Reason::coded(ErrorCode::TransactionOutOfMemory, format!("{TRANSACTION_LIMIT} {excess}")))
     }
 
     /// Creates the error for a rate-limited request. `limit` describes the limit that was exceeded.
     pub fn rate_limited(limit: &str, retry_after: Duration) -> Self {
         let delay_ms = u32::try_from(retry_after.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX);
-        Self::coded(ErrorCode::RateLimited { delay_ms }, format!("{RATE_LIMITED}{limit}{RETRY_AFTER}{delay_ms} ms"))
-    }
-
-    /// Like [`Self::Unavailable`], for an error that results from another failure, whose code it keeps.
-    pub fn unavailable(reason: Reason) -> Self {
-        Self::Unavailable(reason.text).with_code(reason.code)
-    }
-
-    /// Like [`Self::Uncertain`], for an error that results from another failure, whose code it keeps.
-    pub fn uncertain(reason: Reason) -> Self {
-        Self::Uncertain(reason.text).with_code(reason.code)
-    }
-
-    /// Returns the code, if the cause has one. The nodes in a quorum failure have their own codes.
-    pub fn code(&self) -> Option<ErrorCode> {
-        match self {
-            Self::Coded(coded) => Some(coded.code),
-            _ => None,
-        }
+        let text = format!("{RATE_LIMITED}{limit}{RETRY_AFTER}{delay_ms} ms");
+        Self::Overloaded(Reason::coded(ErrorCode::RateLimited { delay_ms }, text))
     }
 
     /// Describes this error as the reason for another failure.
@@ -172,30 +196,17 @@ impl ServeError {
     /// Like [`Self::reason`], but omits the advice to try another node and says nothing about the outcome of a write.
     pub fn bare_reason(&self) -> Reason {
         match self {
-            Self::Unavailable(message) | Self::Overloaded(message) | Self::Uncertain(message) => {
-                message.as_str().into()
+            Self::Limit(reason) | Self::Unavailable(reason) | Self::Uncertain(reason) | Self::Overloaded(reason) => {
+                Reason { text: reason.text.clone(), code: reason.code.filter(|code| code.describes_replica()) }
             }
-            Self::Coded(coded) => {
-                Reason { text: coded.message.clone(), code: self.code().filter(|code| code.describes_replica()) }
-            }
-            Self::Quorum(quorum) => Reason { text: quorum.clone().into_public().responses(), ..self.reason() },
+            Self::Quorum(quorum) => Reason { text: quorum.responses(), ..self.reason() },
             _ => self.reason(),
         }
     }
 
-    /// Returns the time to wait before a retry if the request exceeded a rate limit, and `None` for any other error.
-    pub fn retry_after(&self) -> Option<Duration> {
-        self.code()?.retry_after()
-    }
-
-    /// Checks whether a write failed only because stores are out of memory or disk space.
-    pub fn is_full(&self) -> bool {
-        match self {
-            Self::Quorum(quorum) => {
-                !quorum.missing.is_empty() && quorum.nodes_with(ErrorCode::StoreFull).count() == quorum.missing.len()
-            }
-            _ => self.code() == Some(ErrorCode::StoreFull),
-        }
+    /// Checks whether the node has rejected the request because of its own load, and not because of a rate limit.
+    pub fn is_node_overloaded(&self) -> bool {
+        matches!(self, Self::Overloaded(Reason { code: None, .. }))
     }
 
     /// Returns the owners that are down, if they are the reason why the request was not attempted.
@@ -223,97 +234,12 @@ impl ServeError {
         }
     }
 
-    /// Checks whether a write was rejected because its namespace has reached its quota.
-    pub fn is_over_quota(&self) -> bool {
-        self.code() == Some(ErrorCode::OverQuota)
-    }
-
-    /// Checks whether a write may have been applied despite this error.
-    pub fn may_have_applied(&self) -> bool {
+    /// Returns the reasons, whose codes travel in the optional field.
+    fn reasons_mut(&mut self) -> Vec<&mut Reason> {
         match self {
-            Self::Quorum(quorum) => quorum.may_appear,
-            Self::Coded(coded) => coded.may_have_applied,
-            Self::Deadline(_) | Self::Uncertain(_) | Self::Internal(_) => true,
-            Self::Invalid(_)
-            | Self::Limit(_)
-            | Self::Forbidden(_)
-            | Self::Unavailable(_)
-            | Self::Condition(_)
-            | Self::Overloaded(_)
-            | Self::OldLayout(_) => false,
-        }
-    }
-
-    /// Checks whether the same request may succeed later or on another node.
-    pub fn is_retryable(&self) -> bool {
-        match self {
-            Self::Coded(coded) => !matches!(
-                coded.code,
-                ErrorCode::OverQuota | ErrorCode::TransactionTooLarge | ErrorCode::TransactionOutOfMemory
-            ),
-            Self::Quorum(_)
-            | Self::Unavailable(_)
-            | Self::Deadline(_)
-            | Self::Uncertain(_)
-            | Self::Overloaded(_)
-            | Self::OldLayout(_) => true,
-            Self::Invalid(_) | Self::Limit(_) | Self::Forbidden(_) | Self::Internal(_) | Self::Condition(_) => false,
-        }
-    }
-
-    /// Checks whether the node has not executed the request, for a temporary reason other than its load.
-    pub fn is_unavailable(&self) -> bool {
-        match self {
-            Self::Coded(coded) => {
-                !coded.may_have_applied && (coded.code.describes_replica() || coded.code == ErrorCode::Loading)
-            }
-            _ => matches!(self, Self::Unavailable(_)),
-        }
-    }
-
-    /// Adds a code. A code that does not fit the variant is ignored, so it never changes whether a retry is safe.
-    fn with_code(self, code: Option<ErrorCode>) -> Self {
-        let Some(code) = code else { return self };
-        match (self, code) {
-            (Self::Uncertain(message), _) if code.describes_replica() => {
-                Self::Coded(Box::new(CodedError { code, message, may_have_applied: true }))
-            }
-            (
-                Self::Unavailable(message),
-                ErrorCode::StoreFull | ErrorCode::RecoveryDelayed | ErrorCode::Loading | ErrorCode::OldLayout,
-            )
-            | (
-                Self::Limit(message),
-                ErrorCode::OverQuota | ErrorCode::TransactionTooLarge | ErrorCode::TransactionOutOfMemory,
-            )
-            | (Self::Overloaded(message), ErrorCode::RateLimited { .. }) => Self::coded(code, message),
-            (error, _) => error,
-        }
-    }
-
-    /// Reverses [`Self::with_code`].
-    fn without_code(self) -> Self {
-        let Self::Coded(coded) = self else { return self };
-        match coded.code {
-            _ if coded.may_have_applied => Self::Uncertain(coded.message),
-            ErrorCode::StoreFull
-            | ErrorCode::RecoveryDelayed
-            | ErrorCode::Loading
-            | ErrorCode::OldLayout
-            | ErrorCode::OwnerDown => Self::Unavailable(coded.message),
-            ErrorCode::OverQuota | ErrorCode::TransactionTooLarge | ErrorCode::TransactionOutOfMemory => {
-                Self::Limit(coded.message)
-            }
-            ErrorCode::RateLimited { .. } => Self::Overloaded(coded.message),
-        }
-    }
-
-    /// Returns the value of the optional field: one entry for each message that could have a code.
-    pub(super) fn codes(&self) -> Vec<Option<ErrorCode>> {
-        match self {
-            Self::Quorum(quorum) => quorum.missing.iter().map(|(_, reason)| reason.code).collect(),
-            Self::Coded(_) | Self::Limit(_) | Self::Unavailable(_) | Self::Uncertain(_) | Self::Overloaded(_) => {
-                vec![self.code()]
+            Self::Quorum(quorum) => quorum.missing.iter_mut().map(|(_, reason)| reason).collect(),
+            Self::Limit(reason) | Self::Unavailable(reason) | Self::Uncertain(reason) | Self::Overloaded(reason) => {
+                vec![reason]
             }
             Self::Invalid(_)
             | Self::Forbidden(_)
@@ -324,80 +250,90 @@ impl ServeError {
         }
     }
 
-    /// Replaces the derived codes with those that the sender's [`Self::codes`] has returned.
+    /// Returns the value of the optional field: one entry for each reason.
+    pub(super) fn codes(&mut self) -> Vec<Option<ErrorCode>> {
+        self.reasons_mut().into_iter().map(|reason| reason.code).collect()
+    }
+
+    /// Sets the codes that the sender's [`Self::codes`] has returned.
     pub(super) fn set_codes(&mut self, codes: &[Option<ErrorCode>]) {
-        if let Self::Quorum(quorum) = self {
-            for ((_, reason), code) in quorum.missing.iter_mut().zip(codes) {
-                reason.code = *code;
-            }
-        } else if let [code] = codes
-            && *code != self.code()
-        {
-            *self = self.clone().without_code().with_code(*code);
+        for (reason, code) in self.reasons_mut().into_iter().zip(codes) {
+            reason.code = *code;
         }
     }
+}
 
-    /// Converts the error to the type that the client library returns.
-    pub fn into_public(self) -> PublicError {
-        match self {
-            Self::Invalid(message) => PublicError::Invalid(message),
-            Self::Limit(message) => PublicError::Limit(message),
-            Self::Forbidden(message) => PublicError::Forbidden(message),
-            Self::Unavailable(message) => PublicError::Unavailable(message),
-            Self::Deadline(message) => PublicError::Deadline(message),
-            Self::Internal(message) => PublicError::Internal(message),
-            Self::Uncertain(message) => PublicError::Uncertain(message),
-            Self::Condition(message) => PublicError::Condition(message),
-            Self::Overloaded(message) => PublicError::Overloaded(message),
-            Self::OldLayout(version) => PublicError::OldLayout(version),
-            Self::Coded(_) => self.without_code().into_public(),
-            Self::Quorum(quorum) => PublicError::Quorum(Box::new(quorum.into_public())),
-        }
+/// Details of a failure to reach a quorum.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct QuorumError {
+    /// Whether the operation was a read or a write.
+    pub verb: Verb,
+    /// The number of responses required.
+    pub needed: u8,
+    /// The nodes that responded successfully.
+    pub got: Vec<NodeName>,
+    /// The nodes that failed or did not respond, each with the reason.
+    #[serde(deserialize_with = "error_phrases::replica_failures")]
+    pub missing: Vec<(NodeName, Reason)>,
+    /// Whether a write may still become visible, because some replica has or may have stored it.
+    pub may_appear: bool,
+    /// The trace ID of the failed request. The client fills it in; it is not sent on the wire.
+    #[serde(skip)]
+    pub trace: Option<TraceId>,
+}
+
+/// The kind of operation: a read or a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Verb {
+    /// A read.
+    Read,
+    /// A write.
+    Write,
+}
+
+impl std::error::Error for QuorumError {}
+
+impl QuorumError {
+    /// Returns the nodes that have failed with this code.
+    pub fn nodes_with(&self, code: ErrorCode) -> impl Iterator<Item = &NodeName> {
+        self.missing.iter().filter(move |(_, reason)| reason.code == Some(code)).map(|(node, _)| node)
     }
 
-    fn from_public(public: PublicError) -> Self {
-        let code = public.code();
-        let error = match public {
-            PublicError::Invalid(message) => Self::Invalid(message),
-            PublicError::Limit(message) => Self::Limit(message),
-            PublicError::Forbidden(message) => Self::Forbidden(message),
-            PublicError::Unavailable(message) => Self::Unavailable(message),
-            PublicError::Deadline(message) => Self::Deadline(message),
-            PublicError::Internal(message) => Self::Internal(message),
-            PublicError::Uncertain(message) => Self::Uncertain(message),
-            PublicError::Condition(message) => Self::Condition(message),
-            PublicError::Overloaded(message) => Self::Overloaded(message),
-            PublicError::OldLayout(version) => Self::OldLayout(version),
-            PublicError::Quorum(quorum) => {
-                let QuorumError { verb, needed, got, missing, may_appear, .. } = *quorum;
-                let missing = missing
-                    .into_iter()
-                    .map(|(node, text)| (node, Reason { code: replica_code(&text), text }))
-                    .collect();
-                Self::Quorum(Box::new(QuorumFailure { verb, needed, got, missing, may_appear }))
-            }
+    /// Describes the responses, but not whether a write was applied.
+    fn responses(&self) -> String {
+        let verb = match self.verb {
+            Verb::Read => "read",
+            Verb::Write => "write",
         };
-        error.with_code(code)
+
+        let mut text = format!("{verb} quorum not met: needed {}, got {}", self.needed, self.got.len());
+        for (index, node) in self.got.iter().enumerate() {
+            text += &format!("{}{node}", if index == 0 { " from " } else { ", " });
+        }
+        for (index, (node, reason)) in self.missing.iter().enumerate() {
+            text += &format!("{}{node} ({reason})", if index == 0 { "; not from " } else { ", " });
+        }
+        text
     }
 }
 
-impl std::error::Error for ServeError {}
-
-impl fmt::Display for ServeError {
+impl fmt::Display for QuorumError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.clone().into_public().fmt(f)
+        f.write_str(&self.responses())?;
+        match (self.verb, self.may_appear) {
+            (Verb::Write, true) => f.write_str("; the write may still appear")?,
+            (Verb::Write, false) => f.write_str("; the write was not applied anywhere")?,
+            (Verb::Read, _) => {}
+        }
+        self.trace.iter().try_for_each(|trace| write!(f, " (request {trace})"))
     }
 }
 
-impl Serialize for ServeError {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.clone().into_public().serialize(serializer)
-    }
-}
-
-impl<'de> Deserialize<'de> for ServeError {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        PublicError::deserialize(deserializer).map(Self::from_public)
+impl Reason {
+    /// Returns the reason why a write is not sent to a node that has reported that its store rejects writes.
+    #[doc(hidden)]
+    pub fn read_only() -> Self {
+        Self { text: format!("{STORE_FULL} or read-only"), code: Some(ErrorCode::StoreFull) }
     }
 }
 
@@ -410,7 +346,7 @@ pub fn check_key(key: &[u8]) -> Result<(), ServeError> {
     match key.len() {
         0 => Err(ServeError::Invalid("the key is empty; keys must have at least 1 byte".to_owned())),
         len if len > limits::KEY_MAX => {
-            Err(ServeError::Limit(format!("the key has {len} bytes, the limit is {}", limits::KEY_MAX)))
+            Err(ServeError::Limit(format!("the key has {len} bytes, the limit is {}", limits::KEY_MAX).into()))
         }
         _ => Ok(()),
     }
@@ -422,7 +358,7 @@ pub fn check_key(key: &[u8]) -> Result<(), ServeError> {
 /// Returns [`ServeError::Limit`] with the actual and the maximum length.
 pub fn check_value(len: usize) -> Result<(), ServeError> {
     if len > limits::VALUE_MAX {
-        return Err(ServeError::Limit(format!("the value has {len} bytes, the limit is {}", limits::VALUE_MAX)));
+        return Err(ServeError::Limit(format!("the value has {len} bytes, the limit is {}", limits::VALUE_MAX).into()));
     }
     Ok(())
 }
@@ -433,61 +369,93 @@ mod tests {
 
     fn quorum(reasons: Vec<Reason>) -> ServeError {
         let missing = reasons.into_iter().map(|reason| (NodeName::new("n").unwrap(), reason)).collect();
-        ServeError::Quorum(Box::new(QuorumFailure {
+        ServeError::Quorum(Box::new(QuorumError {
             verb: Verb::Write,
             needed: 2,
             got: vec![],
             missing,
             may_appear: false,
+            trace: None,
         }))
+    }
+
+    /// Returns the error as it is read from a stored record.
+    fn without_optional_field(error: &ServeError) -> ServeError {
+        postcard::from_bytes(&postcard::to_stdvec(error).unwrap()).unwrap()
     }
 
     #[test]
     fn old_layout_is_found_among_the_reasons() {
         let error = quorum(vec!["is down".into(), ServeError::OldLayout(2).reason()]);
-        for error in [ServeError::uncertain(error.bare_reason()), ServeError::unavailable(error.reason()), error] {
+        for error in [ServeError::Uncertain(error.bare_reason()), ServeError::Unavailable(error.reason()), error] {
             assert!(error.has_old_layout() && error.is_retryable(), "{error}");
-            // A stored record has only the public form.
-            assert_eq!(ServeError::from_public(error.clone().into_public()), error);
+            assert_eq!(without_optional_field(&error), error);
         }
         assert!(!quorum(vec![ServeError::OldLayout(2).to_string().into()]).has_old_layout());
     }
 
     #[test]
     fn uncertain_write_is_not_described_as_unapplied() {
-        let failure = QuorumFailure { verb: Verb::Write, needed: 2, got: vec![], missing: vec![], may_appear: false };
-        let error = ServeError::uncertain(ServeError::Quorum(Box::new(failure)).bare_reason());
+        let failure =
+            QuorumError { verb: Verb::Write, needed: 2, got: vec![], missing: vec![], may_appear: false, trace: None };
+        let error = ServeError::Uncertain(ServeError::Quorum(Box::new(failure)).bare_reason());
         assert_eq!(error.to_string(), "write quorum not met: needed 2, got 0; the write may still appear");
     }
 
     #[test]
-    fn public_form_has_the_released_phrases() {
-        let full = "storage: the store is full: x";
-        for (error, public) in [
-            (ServeError::store_full("x"), PublicError::Unavailable(full.into())),
-            (ServeError::uncertain(ServeError::store_full("x").bare_reason()), PublicError::Uncertain(full.into())),
-            (ServeError::recovery_delayed("x"), PublicError::Unavailable("x, and its recovery is delayed".into())),
-            (ServeError::loading(), PublicError::Unavailable("the namespace is being restored from a backup".into())),
-            (ServeError::over_quota("x"), PublicError::Limit("quota exceeded: x".into())),
-            (ServeError::transaction_too_large("x"), PublicError::Limit("the transaction would x".into())),
+    fn codes_are_recovered_from_stored_messages() {
+        // The numbers are the positions of the variants.
+        for (error, stored) in [
+            (ServeError::store_full("x"), (4_u8, "storage: the store is full: x")),
+            (ServeError::Uncertain(ServeError::store_full("x").bare_reason()), (7, "storage: the store is full: x")),
+            (ServeError::recovery_delayed("x"), (4, "x, and its recovery is delayed")),
+            (ServeError::loading(), (4, "the namespace is being restored from a backup")),
+            (ServeError::over_quota("x"), (1, "quota exceeded: x")),
+            (ServeError::transaction_too_large("x"), (1, "the transaction would x")),
             (
                 ServeError::rate_limited("x", Duration::from_micros(1_001)),
-                PublicError::Overloaded("rate limit exceeded: x; retry after 2 ms".into()),
+                (9, "rate limit exceeded: x; retry after 2 ms"),
             ),
+            (ServeError::Overloaded("busy; retry after 2 ms".into()), (9, "busy; retry after 2 ms")),
+            (ServeError::Limit("the store is full".into()), (1, "the store is full")),
         ] {
-            assert_eq!(error.clone().into_public(), public);
-            assert_eq!(error.is_retryable(), public.is_retryable(), "{error}");
-            assert_eq!(error.may_have_applied(), public.may_have_applied(), "{error}");
-            assert_eq!(error.is_unavailable(), matches!(public, PublicError::Unavailable(_)), "{error}");
-            assert_eq!(ServeError::from_public(public), error);
+            assert_eq!(postcard::to_stdvec(&error).unwrap(), postcard::to_stdvec(&stored).unwrap(), "{error}");
+            assert_eq!(without_optional_field(&error), error);
         }
+        let overflow = ServeError::Overloaded("rate limit exceeded: ; retry after 99999999999999999999 ms".into());
+        assert_eq!(without_optional_field(&overflow).retry_after(), None);
+    }
+
+    #[test]
+    fn full_store_does_not_advise_another_node() {
+        assert_eq!(ServeError::store_full("x").to_string(), "storage: the store is full: x");
+        let stopping = ServeError::Unavailable("the node is stopping".into());
+        assert_eq!(stopping.to_string(), "the node is stopping; try another node");
+    }
+
+    #[test]
+    fn quorum_error_lists_every_node() {
+        let name = |name| NodeName::new(name).unwrap();
+        let error = QuorumError {
+            verb: Verb::Write,
+            needed: 2,
+            got: vec![name("n1")],
+            missing: vec![(name("n2"), "connection lost".into()), (name("n3"), "timed out".into())],
+            may_appear: true,
+            trace: Some(TraceId(0xab)),
+        };
+        assert_eq!(
+            error.to_string(),
+            "write quorum not met: needed 2, got 1 from n1; not from n2 (connection lost), n3 (timed out); \
+             the write may still appear (request 00000000000000ab)"
+        );
     }
 
     #[test]
     fn replica_codes_survive_nesting() {
         let mixed = quorum(vec![Reason::read_only(), "is down".into()]);
         assert!(mixed.has_full_owner() && !mixed.is_full());
-        assert_eq!(ServeError::from_public(mixed.clone().into_public()), mixed);
+        assert_eq!(without_optional_field(&mixed), mixed);
         assert!(quorum(vec![mixed.reason().prefixed("failed: ")]).is_full());
         assert!(!quorum(Vec::new()).is_full());
         assert_eq!(ServeError::over_quota("x").reason().code, None);

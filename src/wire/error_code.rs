@@ -1,15 +1,14 @@
 //! The causes of errors on which nodes and clients base decisions.
 
 use std::fmt;
+use std::ops::Deref;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
-/// The first protocol version that sends error codes.
-pub(super) const PROTOCOL: u8 = 5;
+use serde::{Deserialize, Serialize, Serializer};
 
 /// A cause that needs other handling than the rest of its kind of error. Variants may only be appended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum ErrorCode {
     /// A store is out of memory or disk space.
     StoreFull,
@@ -50,7 +49,7 @@ impl ErrorCode {
     }
 }
 
-/// The reason why a node has failed a request.
+/// The reason why a node has failed a request. It dereferences to its text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reason {
     /// The description for error messages.
@@ -60,7 +59,12 @@ pub struct Reason {
 }
 
 impl Reason {
+    pub(super) fn coded(code: ErrorCode, text: String) -> Self {
+        Self { text, code: Some(code) }
+    }
+
     /// Puts `prefix` in front of the text, and keeps the code.
+    #[doc(hidden)]
     pub fn prefixed(self, prefix: &str) -> Self {
         Self { text: format!("{prefix}{}", self.text), code: self.code }
     }
@@ -75,6 +79,21 @@ impl From<String> for Reason {
 impl From<&str> for Reason {
     fn from(text: &str) -> Self {
         text.to_owned().into()
+    }
+}
+
+impl Deref for Reason {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.text
+    }
+}
+
+/// Writes only the text, because the code has no place in the positional encoding.
+impl Serialize for Reason {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.text.serialize(serializer)
     }
 }
 

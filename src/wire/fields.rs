@@ -339,9 +339,9 @@ mod tests {
 
     use super::*;
     use crate::consensus::{Accept, Attempt, AttemptInfo};
-    use crate::error::{ErrorCode, QuorumFailure, Reason};
+    use crate::error::{ErrorCode, QuorumError, Reason, Verb};
     use crate::golden::hex;
-    use crate::rpc::{LivePageRequest, PageRequest, StorageKeyRef, Verb};
+    use crate::rpc::{LivePageRequest, PageRequest, StorageKeyRef};
 
     /// Returns two proposals, the second of which has the given attempt number as an optional field.
     fn proposals(number: Option<u8>) -> Traced {
@@ -390,11 +390,11 @@ mod tests {
         let misleading = Reason::from("the key 'the store is full' is locked");
         let node = NodeName::new("n").unwrap();
         let missing = vec![(node.clone(), reworded.clone()), (node, misleading.clone())];
-        let quorum = QuorumFailure { verb: Verb::Write, needed: 2, got: vec![], missing, may_appear: false };
+        let quorum = QuorumError { verb: Verb::Write, needed: 2, got: vec![], missing, may_appear: false, trace: None };
         let mut reply = Reply::Apply(vec![
             Ok(()),
-            Err(ServeError::uncertain(reworded)),
-            Err(ServeError::unavailable(misleading)),
+            Err(ServeError::Uncertain(reworded)),
+            Err(ServeError::Unavailable(misleading)),
             Err(ServeError::Quorum(Box::new(quorum))),
         ]);
         let trailer = trailer(&mut reply, PROTOCOL);

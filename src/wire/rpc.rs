@@ -23,14 +23,12 @@ pub use crate::data::{
 };
 use crate::direct::{DirectGet, DirectRead, DuplicatesReply, DuplicatesRequest};
 use crate::election::{OwnerQuery, OwnerReport};
-use crate::error;
+use crate::error::ServeError;
 pub use crate::error::{check_key, check_value};
 use crate::examine::{ExamineReply, ExamineRequest, ExplainableRequest, ExplainedOutcome};
 use crate::gc::{GcReply, GcRequest};
 use crate::gossip::{GossipReply, GossipRequest, KeyringCommand, KeysReport, MembersReport};
 use crate::layout::{LayoutReply, LayoutRequest};
-// Programs import the errors of the client library from here. Nodes and clients use `error::ServeError`.
-pub use crate::public_error::{QuorumError, ServeError, Verb};
 use crate::pubsub::{PubsubReply, PubsubRequest};
 use crate::recovery::{Checkpoint, DroppedReply, DroppedRequest, LastSeen};
 use crate::relay::{Receipts, RelayRequest};
@@ -245,9 +243,9 @@ pub enum Request {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
     /// One outcome for each write, in order.
-    Put(Vec<Result<PutAck, error::ServeError>>),
+    Put(Vec<Result<PutAck, ServeError>>),
     /// One outcome for each key, in order.
-    Get(Vec<Result<KeyRead, error::ServeError>>),
+    Get(Vec<Result<KeyRead, ServeError>>),
     /// A page of a scan.
     Scan(ScanReply),
     /// The description of the cluster.
@@ -255,9 +253,9 @@ pub enum Reply {
     /// The node's status.
     Status(Box<NodeStatus>),
     /// One outcome for each record, in order.
-    Apply(Vec<Result<(), error::ServeError>>),
+    Apply(Vec<Result<(), ServeError>>),
     /// One outcome for each key, in order.
-    Fetch(Vec<Result<Fetched, error::ServeError>>),
+    Fetch(Vec<Result<Fetched, ServeError>>),
     /// A page of a partition.
     FetchPage {
         /// The namespaced keys and their records, in order.
@@ -266,7 +264,7 @@ pub enum Reply {
         more: bool,
     },
     /// The request as a whole was rejected or failed.
-    Error(error::ServeError),
+    Error(ServeError),
     /// The retired reply to [`Request::Reserve`]. The variant only keeps its position.
     Reserved,
     /// The request succeeded and has no result.
@@ -299,7 +297,7 @@ pub enum Reply {
     Tasks(Box<TasksReport>),
     /// One outcome for each record, in order. A successful outcome identifies the replica's existing versions that the
     /// new record does not supersede. It is `None` if the new record supersedes all existing versions.
-    Replaced(Vec<Result<Option<Context>, error::ServeError>>),
+    Replaced(Vec<Result<Option<Context>, ServeError>>),
     /// Whether the write was replaced.
     WasReplaced(bool),
     /// The requested diagnostics.
@@ -311,7 +309,7 @@ pub enum Reply {
     /// The vote on a prepare.
     Prepared(Prepared),
     /// One vote for each proposal, in order.
-    Votes(Vec<Result<Vote, error::ServeError>>),
+    Votes(Vec<Result<Vote, ServeError>>),
     /// The result of a submitted operation.
     Applied(Applied),
     /// The reply to [`Request::Fence`] and [`Request::OpenPromises`].
@@ -329,7 +327,7 @@ pub enum Reply {
     /// The response to [`Request::Script`]: the source code, if it was requested and is cached.
     Script(Option<Blob>),
     /// The receipts for each relayed record, in order.
-    Relayed(Vec<Result<Receipts, error::ServeError>>),
+    Relayed(Vec<Result<Receipts, ServeError>>),
     /// The reply to [`Request::DirectGet`].
     DirectRead(DirectRead),
     /// The reply to [`Request::Duplicates`].
@@ -378,7 +376,7 @@ impl From<Reply> for ExplainedOutcome {
             Reply::Get(outcomes) => Self::Get(outcomes),
             Reply::Put(outcomes) => Self::Put(outcomes),
             Reply::Error(error) => Self::Failed(error),
-            _ => Self::Failed(error::ServeError::Internal("unexpected reply type".to_owned())),
+            _ => Self::Failed(ServeError::Internal("unexpected reply type".to_owned())),
         }
     }
 }
@@ -425,7 +423,7 @@ mod tests {
         assert_eq!(hex(&Request::Watch { digest: 300 }), "0eac02");
         assert_eq!(hex(&Reply::Unchanged), "0f");
         assert_eq!(hex(&Reply::Fetch(vec![Ok(Fetched::Digest(1))])), "0601000201");
-        assert_eq!(hex(&Reply::Error(error::ServeError::Invalid("x".into()))), "08000178");
+        assert_eq!(hex(&Reply::Error(ServeError::Invalid("x".into()))), "08000178");
         assert_eq!(hex(&Traced { trace: TraceId(300), layout: Some(5), request: Request::View }), "ac02010503");
         assert_eq!(hex(&Request::Log(Some("info".into()))), "0d0104696e666f");
         assert_eq!(hex(&Reply::Log("info".into())), "0e04696e666f");

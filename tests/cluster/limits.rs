@@ -8,7 +8,8 @@ use dynamomini::types::Namespace;
 use dynamomini_common::limits;
 use dynamomini_model::version::RequestId;
 use dynamomini_wire::blob::Blob;
-use dynamomini_wire::rpc::{GetRequest, KeyContext, PutItem, PutRequest, Reply, Request, ServeError};
+use dynamomini_wire::error::ServeError;
+use dynamomini_wire::rpc::{GetRequest, KeyContext, PutItem, PutRequest, Reply, Request};
 
 use crate::inprocess::{Cluster, RawLink, Setup};
 
@@ -48,9 +49,9 @@ fn get(keys: Vec<Blob>) -> Request {
 /// Returns the first error in a reply.
 fn error(reply: Reply) -> ServeError {
     match reply {
-        Reply::Error(error) => error.into_public(),
-        Reply::Put(outcomes) => outcomes.into_iter().find_map(Result::err).unwrap().into_public(),
-        Reply::Get(outcomes) => outcomes.into_iter().find_map(Result::err).unwrap().into_public(),
+        Reply::Error(error) => error,
+        Reply::Put(outcomes) => outcomes.into_iter().find_map(Result::err).unwrap(),
+        Reply::Get(outcomes) => outcomes.into_iter().find_map(Result::err).unwrap(),
         other => panic!("{other:?}"),
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use dynamomini::client::{ClientError, GetOptions, PutOptions};
 use dynamomini::types::Consistency;
 use dynamomini_node::AdmissionLimits;
-use dynamomini_wire::rpc::ServeError;
+use dynamomini_wire::error::ServeError;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep_until};
 

@@ -9,7 +9,8 @@ use dynamomini_model::rate_limits::{RateLimits, RateTable, Rates};
 use dynamomini_node::AdmissionLimits;
 use dynamomini_resp::Settings;
 use dynamomini_wire::blob::Blob;
-use dynamomini_wire::rpc::{GetRequest, Reply as WireReply, Request, ServeError};
+use dynamomini_wire::error::ServeError;
+use dynamomini_wire::rpc::{GetRequest, Reply as WireReply, Request};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -136,7 +137,7 @@ fn batches_and_responses_are_charged() {
         };
         let reply = cluster.request_as("admin/c1", 1, Request::Get(get)).await.unwrap();
         let WireReply::Error(error) = reply else { panic!("{reply:?}") };
-        assert!(matches!(error.clone().into_public(), ServeError::Overloaded(_)), "{error:?}");
+        assert!(matches!(error.clone(), ServeError::Overloaded(_)), "{error:?}");
 
         sleep(by_bytes.get("large").await.unwrap_err().retry_after().unwrap()).await;
         by_bytes.set("rejected", "value").await.unwrap();

@@ -323,8 +323,8 @@ async fn idle_sequencer_stops() {
 #[tokio::test]
 async fn only_a_write_that_a_layout_has_interrupted_is_resumed() {
     let rejected = ServeError::OldLayout(2);
-    let interrupted = ServeError::uncertain(rejected.reason());
-    let timed_out = ServeError::Uncertain("timed out".to_owned());
+    let interrupted = ServeError::Uncertain(rejected.reason());
+    let timed_out = ServeError::Uncertain("timed out".into());
     let success = || ready(Ok(KeyContext::default()));
     assert_eq!(resume_write(interrupted.clone(), true, success()).await, Ok(KeyContext::default()));
     for (error, has_new_layout) in [(interrupted, false), (rejected, true), (timed_out, true)] {
@@ -334,7 +334,7 @@ async fn only_a_write_that_a_layout_has_interrupted_is_resumed() {
 
 #[tokio::test]
 async fn resumed_write_stays_uncertain_after_a_conflict() {
-    let interrupted = ServeError::uncertain(ServeError::OldLayout(2).reason());
+    let interrupted = ServeError::Uncertain(ServeError::OldLayout(2).reason());
     let conflict = ready(Err(ServeError::Condition("the key has changed".to_owned())));
     assert_eq!(resume_write(interrupted.clone(), true, conflict).await, Err(interrupted));
 }

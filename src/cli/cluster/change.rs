@@ -8,8 +8,8 @@ use dynamomini_model::types::{ConflictPolicy, Consistency, Namespace};
 use dynamomini_placement::layout::{Change, ChangeError, Layout};
 use dynamomini_placement::plan::Plan;
 use dynamomini_wire::catalog::SiblingCount;
+use dynamomini_wire::error::ServeError;
 use dynamomini_wire::layout::SafetyOverride;
-use dynamomini_wire::rpc::ServeError;
 use serde_json::{Value, json};
 
 use crate::cluster::command::{ApplyFlags, ChangeCommand, ChangeRequest, PlanFlags};

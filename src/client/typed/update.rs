@@ -10,8 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use dynamomini_common::env::Backoff;
 use dynamomini_model::types::{Condition, ConflictPolicy, Consistency};
+use dynamomini_wire::error::ServeError;
 use dynamomini_wire::rpc;
-use dynamomini_wire::rpc::{ServeError, WriteMode};
+use dynamomini_wire::rpc::WriteMode;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until, timeout_at};
 

@@ -89,7 +89,7 @@ impl RoundBatch {
     /// Checks that the namespace still accepts the operations. An atomic namespace accepts only those of a leader.
     pub(super) fn check_namespace(&self, view: &ClusterView) -> Result<(), ServeError> {
         if !self.is_from_leader() && view.is_atomic(&self.key.namespace) {
-            return Err(ServeError::Unavailable(format!("namespace {} has become atomic", self.key.namespace)));
+            return Err(ServeError::Unavailable(format!("namespace {} has become atomic", self.key.namespace).into()));
         }
         Ok(())
     }
@@ -225,10 +225,8 @@ impl RoundBatch {
                     quorum.may_appear = may_be_applied;
                     ServeError::Quorum(quorum)
                 }
-                error if may_be_applied => ServeError::uncertain(error.bare_reason()),
-                error @ (ServeError::Uncertain(_) | ServeError::Coded(_)) if error.may_have_applied() => {
-                    ServeError::unavailable(error.bare_reason())
-                }
+                error if may_be_applied => ServeError::Uncertain(error.bare_reason()),
+                error @ ServeError::Uncertain(_) => ServeError::Unavailable(error.bare_reason()),
                 error => error,
             }));
         }

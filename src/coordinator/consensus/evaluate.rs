@@ -107,7 +107,11 @@ pub(super) fn evaluate<'a>(
             (_, History::Abandoned { was_proposed }) => {
                 let text =
                     "the attempt was too late for consensus on the key, or was repeated at another owner".to_owned();
-                Outcome::Failed(if was_proposed { ServeError::Uncertain(text) } else { ServeError::Overloaded(text) })
+                Outcome::Failed(if was_proposed {
+                    ServeError::Uncertain(text.into())
+                } else {
+                    ServeError::Overloaded(text.into())
+                })
             }
             (Operation::Command(_), History::New) if environment.interpreter.is_none() => {
                 Outcome::Failed(no_interpreter())
@@ -122,11 +126,11 @@ pub(super) fn evaluate<'a>(
             }
             (Operation::Command(_), History::Replied(replies)) => Outcome::Replies { replies, is_recorded: true },
             (Operation::Command(_), History::Applied) => {
-                Outcome::Failed(ServeError::Uncertain("the command was applied, but its reply is lost".to_owned()))
+                Outcome::Failed(ServeError::Uncertain("the command was applied, but its reply is lost".into()))
             }
             (Operation::Command(_), History::Unknown) => {
                 let text = "the owners have restarted and cannot tell whether the command was applied";
-                Outcome::Failed(ServeError::Uncertain(text.to_owned()))
+                Outcome::Failed(ServeError::Uncertain(text.into()))
             }
             (Operation::Write(write), history) => match evaluator.skip_outcome(write, &history) {
                 Some(outcome) => {
@@ -155,7 +159,7 @@ pub(super) fn evaluate<'a>(
 }
 
 fn no_interpreter() -> ServeError {
-    ServeError::Unavailable("this node cannot run commands yet".to_owned())
+    ServeError::Unavailable("this node cannot run commands yet".into())
 }
 
 struct Evaluator<'a> {
@@ -220,7 +224,7 @@ impl Evaluator<'_> {
         }
         if *history == History::Unknown {
             let text = "the owners have restarted and cannot tell whether an earlier attempt of the write was applied";
-            return Some(Outcome::Failed(ServeError::Uncertain(text.to_owned())));
+            return Some(Outcome::Failed(ServeError::Uncertain(text.into())));
         }
 
         let failure = match write.condition {

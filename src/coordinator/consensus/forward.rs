@@ -16,8 +16,8 @@ use dynamomini_replica::read_gate::ReadScope;
 use dynamomini_replica::stats::Stage;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::consensus::{Applied, Attempt, Forwarded, Operation, Submission};
-use dynamomini_wire::error::ServeError;
-use dynamomini_wire::rpc::{Reply, Request, Verb};
+use dynamomini_wire::error::{ServeError, Verb};
+use dynamomini_wire::rpc::{Reply, Request};
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
@@ -92,7 +92,7 @@ impl StateMachine for Forwarder {
                 let applied = reply.and_then(|reply| match *reply {
                     Reply::Applied(Applied::Read(Some(found))) => Ok(Applied::Read(Some(self.complete(found)))),
                     Reply::Applied(applied) => Ok(applied),
-                    other => Err(ServeError::uncertain(unexpected(other).reason)),
+                    other => Err(ServeError::Uncertain(unexpected(other).reason)),
                 });
                 return self.finish(applied, step);
             }
@@ -156,7 +156,7 @@ impl Forwarder {
         step.queues().to_forward.push_front(key, self.operations.split_off(count));
         if deadline <= step.now {
             step.queues().to_forward.push_front(key, self.operations.split_off(1));
-            return Err(ServeError::Overloaded("timed out waiting for earlier operations on the same key".to_owned()));
+            return Err(ServeError::Overloaded("timed out waiting for earlier operations on the same key".into()));
         }
         shared.meters.forwarded.count(if failover == Failover::Repeat { 0 } else { count });
 

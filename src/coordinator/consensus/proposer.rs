@@ -29,8 +29,8 @@ use dynamomini_replica::read_gate::{ReadScope, RecoveryPhase};
 use dynamomini_replica::voting::LocalRecord;
 use dynamomini_storage::Health;
 use dynamomini_wire::consensus::{Operation, Unprepared};
-use dynamomini_wire::error::ServeError;
-use dynamomini_wire::rpc::{Fetched, Verb};
+use dynamomini_wire::error::{ServeError, Verb};
+use dynamomini_wire::rpc::Fetched;
 use rand::RngExt;
 use tokio::time::Instant;
 
@@ -252,7 +252,7 @@ impl Proposer {
         if self.batch.in_doubt == 0 {
             for pending in self.batch.operations.extract_if(.., |pending| pending.deadline <= step.now) {
                 let text = "timed out waiting for earlier operations on the same key";
-                (pending.respond)(Err(ServeError::Overloaded(text.to_owned())));
+                (pending.respond)(Err(ServeError::Overloaded(text.into())));
             }
         }
         if self.batch.operations.is_empty() {
@@ -277,7 +277,7 @@ impl Proposer {
     fn check_proposer(&mut self, round: &Round, step: &mut Step<'_>) -> Result<Option<StepOutcome>, ServeError> {
         let (shared, owners, deadline) = (step.shared, round.owners().read, round.deadline());
         if deadline <= step.now {
-            return Err(ServeError::Overloaded("timed out waiting for consensus on the key".to_owned()));
+            return Err(ServeError::Overloaded("timed out waiting for consensus on the key".into()));
         }
         self.batch.check_namespace(&round.view)?;
         let readable = shared.replica.check_readable(ReadScope::Key(&round.key.key));
@@ -311,11 +311,11 @@ impl Proposer {
         }
         let is_resolving = self.batch.in_doubt > 0 && round.owners().other.contains(&shared.id);
         if !is_owner && !is_resolving {
-            return Err(ServeError::Unavailable("this node does not own the key".to_owned()));
+            return Err(ServeError::Unavailable("this node does not own the key".into()));
         }
         readable?;
         if is_left_out {
-            return Err(ServeError::Unavailable("the store of this node is down".to_owned()));
+            return Err(ServeError::Unavailable("the store of this node is down".into()));
         }
 
         // Writes must not outpace eviction. An eviction is a delete, and never waits.
@@ -409,7 +409,7 @@ impl Proposer {
                 // Only phase 2 uses relays. A batch that is not in doubt has lost in phase 1, so no relay was the cause.
                 self.avoids_relays |= was_slow && batch.in_doubt > 0 && self.failures + 1 >= DUEL_FAILURES;
                 let text = "timed out because of contention: other nodes are writing the same key";
-                (ServeError::Overloaded(text.to_owned()), true)
+                (ServeError::Overloaded(text.into()), true)
             }
             Failure::Error(error) => (error, false),
         };
@@ -496,9 +496,7 @@ impl Proposer {
             (Phase::RunningScripts(base, mut evaluation), _) => {
                 let evaluation = evaluation.take()?;
                 if round.deadline() <= step.now {
-                    return Err(
-                        ServeError::Overloaded("the deadline passed while a script was running".to_owned()).into()
-                    );
+                    return Err(ServeError::Overloaded("the deadline passed while a script was running".into()).into());
                 }
                 self.on_evaluated(round, *base, evaluation, step)
             }
@@ -684,7 +682,7 @@ impl Proposer {
         if !self.batch.undecided.iter().all(is_ruled_out) {
             coverage::reached(Branch::UndecidedProposalUnknown);
             let text = "the owners have restarted and cannot tell whether the write was applied";
-            return Err(ServeError::Uncertain(text.to_owned()).into());
+            return Err(ServeError::Uncertain(text.into()).into());
         }
         if self.batch.learn_replies(&promises) {
             return NEEDS_FULL_ROUND;
@@ -932,7 +930,7 @@ fn raise_ceiling(round: &Round, ballot: Ballot, step: &mut Step<'_>) -> Option<S
 fn apply(base: &Siblings, ballot: Ballot, new: NewValue, step: &Step<'_>) -> Result<Siblings, ServeError> {
     let state = base.propose(ballot, new, step.shared.env.wall_ms());
     if !state.context().is_valid() {
-        return Err(ServeError::Limit("the key's causal context exceeds its limits".to_owned()));
+        return Err(ServeError::Limit("the key's causal context exceeds its limits".into()));
     }
     Ok(state)
 }

@@ -45,7 +45,7 @@ pub(crate) fn state(base: &NodeHandles, storage_key: &StorageKey, applied: Appli
         Applied::Read(None) => Ok(Siblings::new()),
         Applied::Read(Some(record)) => {
             record::decode(base.locator.hash(), &storage_key.key, &record.0).map_err(|error| {
-                ServeError::Unavailable(format!("the record that the replicas agreed on is unreadable: {error}"))
+                ServeError::Unavailable(format!("the record that the replicas agreed on is unreadable: {error}").into())
             })
         }
         _ => Err(ServeError::Internal("a read returned an unexpected result type".to_owned())),

@@ -566,7 +566,9 @@ impl Peers {
             Reply::Error(ServeError::OldLayout(_)) => self.outdated.notify_one(),
             // `Forbidden` here means that the peer considers this node unauthorized. The client is not at fault.
             // Convert the error to `Unavailable`, because another node may be able to serve the client.
-            Reply::Error(ServeError::Forbidden(reason)) => return Ok(Reply::Error(ServeError::Unavailable(reason))),
+            Reply::Error(ServeError::Forbidden(reason)) => {
+                return Ok(Reply::Error(ServeError::Unavailable(reason.into())));
+            }
             _ => {}
         }
         Ok(reply)

@@ -87,7 +87,7 @@ impl Quarantine {
             return Err(catalog_is_lost());
         }
         if self.holds(to) && uses_records() {
-            return Err(ServeError::Unavailable("is out of date after a long absence".to_owned()));
+            return Err(ServeError::Unavailable("is out of date after a long absence".into()));
         }
         // A member that has missed the entry would otherwise let this node catch up before it has discarded its records.
         if self.holds(local_node) && RecordUse::of(request) == RecordUse::Replicates {
@@ -119,14 +119,12 @@ impl Quarantine {
 }
 
 fn sender_is_out_of_date() -> ServeError {
-    ServeError::Unavailable(
-        "the sending node is out of date after a long absence; it recovers automatically".to_owned(),
-    )
+    ServeError::Unavailable("the sending node is out of date after a long absence; it recovers automatically".into())
 }
 
 fn catalog_is_lost() -> ServeError {
     let text = "a node with a new data directory exchanges no records until it has reached two other members";
-    ServeError::Unavailable(text.to_owned())
+    ServeError::Unavailable(text.into())
 }
 
 #[cfg(test)]

@@ -94,7 +94,7 @@ impl MessageLog {
     /// received the message on other nodes.
     pub(super) fn append(&mut self, message: Item, now: Instant) -> Result<(u64, oneshot::Receiver<u64>), ServeError> {
         if self.successor.is_some() {
-            return Err(ServeError::Unavailable("the node is shutting down".to_owned()));
+            return Err(ServeError::Unavailable("the node is shutting down".into()));
         }
         let silence_max = limits::PUBSUB_HEARTBEAT + limits::PUBSUB_ACK_TIMEOUT;
         self.retain_followers(|follower| now < follower.polled_at + silence_max);
@@ -106,7 +106,9 @@ impl MessageLog {
             // healthy follower would miss it and would have to disconnect its subscribers.
             if !self.evict_first() {
                 let limit = limits::PUBSUB_LOG_BYTES;
-                return Err(ServeError::Overloaded(format!("{limit} bytes of messages are waiting for other nodes")));
+                return Err(ServeError::Overloaded(
+                    format!("{limit} bytes of messages are waiting for other nodes").into(),
+                ));
             }
         }
 

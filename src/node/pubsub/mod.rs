@@ -107,7 +107,7 @@ impl Relay {
         while !headroom.fits(size, log.bytes() + size) {
             if !log.evict_first() {
                 let text = "this node has reached its memory limit for messages that wait for other nodes";
-                return Err(ServeError::Overloaded(text.to_owned()));
+                return Err(ServeError::Overloaded(text.into()));
             }
         }
         headroom.take(size, log.bytes() + size);
@@ -157,7 +157,9 @@ impl Relay {
         let members = view.members().len();
         let down = view.members().keys().filter(|node| self.base.peer(**node).state().is_absent()).count();
         if 2 * down > members {
-            return Err(ServeError::Unavailable(format!("failed to publish: {down} of {members} members are down")));
+            return Err(ServeError::Unavailable(
+                format!("failed to publish: {down} of {members} members are down").into(),
+            ));
         }
         Ok(())
     }
@@ -239,7 +241,7 @@ impl Relay {
         deadline: Instant,
     ) -> Result<PollBatch, ServeError> {
         if matches!(cursor, Cursor::Start(_)) && self.base.replica.gate().is_startup_check_pending() {
-            return Err(ServeError::Unavailable("the node is still checking its store after startup".to_owned()));
+            return Err(ServeError::Unavailable("the node is still checking its store after startup".into()));
         }
         let start = self.start_number();
         let now = Instant::now();
@@ -258,7 +260,7 @@ impl Relay {
             tokio::select! {
                 biased;
                 () = changed => {}
-                () = self.base.env.stopped() => return Err(ServeError::Unavailable("the node is shutting down".to_owned())),
+                () = self.base.env.stopped() => return Err(ServeError::Unavailable("the node is shutting down".into())),
                 () = tokio::time::sleep_until(heartbeat) => return Ok(batch),
             }
         }

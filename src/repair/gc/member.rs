@@ -168,7 +168,9 @@ impl Member<'_> {
 
     fn check_trees(&self, trees: &[TreeId], limit: usize) -> Result<(), ServeError> {
         if trees.len() > limit {
-            return Err(ServeError::Limit(format!("the request has {} trees, the limit is {limit}", trees.len())));
+            return Err(ServeError::Limit(
+                format!("the request has {} trees, the limit is {limit}", trees.len()).into(),
+            ));
         }
         let is_known = |tree: &TreeId| {
             self.view.partitions().index_of(tree.partition).is_some() && self.view.ring(tree.copies).is_some()
@@ -247,7 +249,7 @@ impl Member<'_> {
     /// queued.
     async fn drain(&self) -> Result<(), ServeError> {
         let drained = timeout(limits::GC_DRAIN_TIMEOUT, self.repairer.in_flight.drained()).await;
-        drained.map_err(|_| ServeError::Unavailable("timed out waiting for the work in flight".to_owned()))?;
+        drained.map_err(|_| ServeError::Unavailable("timed out waiting for the work in flight".into()))?;
         self.repairer.replica.barrier().await
     }
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini_common::env::track;
-use dynamomini_membership::members::peers::{CallOptions, unexpected};
 use dynamomini_handles::NodeHandles;
+use dynamomini_membership::members::peers::{CallOptions, unexpected};
 use dynamomini_model::record;
 use dynamomini_model::types::NodeId;
 use dynamomini_placement::view::ClusterView;
@@ -83,7 +83,7 @@ pub(super) async fn deliver_page(
                 track("deliver a hint", target, &outcome);
                 match outcome {
                     Ok(()) => counts.delivered += 1,
-                    Err(error) if error.is_unavailable() => counts.failed += 1,
+                    Err(ServeError::Unavailable(_)) => counts.failed += 1,
                     // The error concerns only this record, so the remaining records can still be delivered.
                     Err(error) => tracing::warn!(%target, %error, "the target rejected a hinted record; will retry"),
                 }
@@ -117,7 +117,7 @@ async fn load_deliveries(
     entries.retain(|(storage_key, _)| base.replica.may_send(storage_key, epoch));
     let records = base.replica.fetch(entries.iter().map(|(storage_key, _)| storage_key.clone()).collect()).await?;
     if !entries.iter().all(|(storage_key, _)| base.replica.may_send(storage_key, epoch)) {
-        return Err(ServeError::Unavailable("the store lost writes during the read".to_owned()));
+        return Err(ServeError::Unavailable("the store lost writes during the read".into()));
     }
 
     let mut hints = Vec::with_capacity(entries.len());
@@ -173,8 +173,8 @@ async fn deliver_message(
 
         let outcomes = match repairer.peers.request_in_bulk(target, writes, Instant::now() + DELIVERY_TIMEOUT).await {
             Ok((Reply::Apply(outcomes), _)) if outcomes.len() == sent.len() => outcomes,
-            Ok((other, _)) => vec![Err(ServeError::unavailable(unexpected(other).reason)); sent.len()],
-            Err(error) => vec![Err(ServeError::unavailable(error.reason)); sent.len()],
+            Ok((other, _)) => vec![Err(ServeError::Unavailable(unexpected(other).reason)); sent.len()],
+            Err(error) => vec![Err(ServeError::Unavailable(error.reason)); sent.len()],
         };
         let failed =
             sent.iter().zip(outcomes).filter_map(|(hint, outcome)| Some((hint.storage_key.clone(), outcome.err()?)));

@@ -65,7 +65,7 @@ pub fn sums(repairer: &Repairer, from: &Identity, request: &SumsRequest) -> Resu
     check_owned(repairer, request.tree)?;
     check_limit(request.nodes.len(), limits::SYNC_SUMS_MAX)?;
     if repairer.replica.current_root(request.tree).is_none() {
-        return Err(ServeError::Unavailable("this node has not built the partition's hash tree yet".to_owned()));
+        return Err(ServeError::Unavailable("this node has not built the partition's hash tree yet".into()));
     }
 
     let sums = repairer.replica.trees().sums(request.tree, request.level, &request.nodes);
@@ -82,8 +82,7 @@ pub fn records<'a>(
     Box::pin(async move {
         let peer = peer_id(from)?;
         begin(repairer, peer, request.tree)?;
-        let catching_up =
-            || ServeError::Unavailable("this node is catching up and may hold deleted records".to_owned());
+        let catching_up = || ServeError::Unavailable("this node is catching up and may hold deleted records".into());
         let epoch = repairer.replica.epoch_if_sendable(request.tree).ok_or_else(catching_up)?;
         check_limit(request.digests.len(), limits::SYNC_DIGESTS_MAX)?;
         check_limit(request.leaves.len(), limits::SYNC_SUMS_MAX)?;
@@ -135,7 +134,7 @@ fn begin(repairer: &Repairer, peer: NodeId, tree: TreeId) -> Result<(), ServeErr
     if repairer.sync.locks.grant_lease(tree.partition, peer) {
         return Ok(());
     }
-    Err(ServeError::Unavailable(format!("partition {} is busy with another exchange", tree.partition)))
+    Err(ServeError::Unavailable(format!("partition {} is busy with another exchange", tree.partition).into()))
 }
 
 /// Rejects a tree that this node does not own. The peer's ownership is not checked, because the peer may be a future or
@@ -162,5 +161,5 @@ fn check_limit(count: usize, limit: usize) -> Result<(), ServeError> {
     if count <= limit {
         return Ok(());
     }
-    Err(ServeError::Limit(format!("the anti-entropy request has {count} entries, the limit is {limit}")))
+    Err(ServeError::Limit(format!("the anti-entropy request has {count} entries, the limit is {limit}").into()))
 }

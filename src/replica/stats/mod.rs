@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use dynamomini_common::labels;
 use dynamomini_common::meter::{Counter, Gauge, Histogram};
-use dynamomini_wire::error::{ErrorCode, ServeError};
+use dynamomini_wire::error::ServeError;
 use dynamomini_wire::properties::RequestKind;
 use dynamomini_wire::rpc::Reply;
 
@@ -69,18 +69,7 @@ impl RequestOutcome {
             Some(ServeError::Forbidden(_)) => Self::Refused,
             Some(ServeError::Invalid(_)) => Self::Invalid,
             Some(ServeError::Limit(_)) => Self::Limit,
-            Some(error @ ServeError::Coded(coded)) => match coded.code {
-                _ if error.may_have_applied() => Self::Uncertain,
-                ErrorCode::StoreFull
-                | ErrorCode::RecoveryDelayed
-                | ErrorCode::Loading
-                | ErrorCode::OldLayout
-                | ErrorCode::OwnerDown => Self::Unavailable,
-                ErrorCode::OverQuota | ErrorCode::TransactionTooLarge | ErrorCode::TransactionOutOfMemory => {
-                    Self::Limit
-                }
-                ErrorCode::RateLimited { .. } => Self::RateLimited,
-            },
+            Some(error @ ServeError::Overloaded(_)) if error.retry_after().is_some() => Self::RateLimited,
             Some(ServeError::Overloaded(_)) => Self::Overloaded,
             Some(ServeError::Internal(_)) => Self::Error,
         }

@@ -402,7 +402,7 @@ impl Subscribers for Registry {
                     return Err(ServeError::Limit(format!(
                         "matching the pattern could take more than {} steps; use a shorter pattern or a longer prefix",
                         limits::PUBSUB_QUERY_STEPS
-                    )));
+                    ).into()));
                 }
                 rows.retain(|(name, _)| pattern_matches(pattern, name));
                 Ok(rows)

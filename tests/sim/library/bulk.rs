@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{ClientError, GetOptions, PutOptions, ScanOptions};
-use dynamomini_wire::rpc::ServeError;
+use dynamomini_wire::error::ServeError;
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Setup, address};

@@ -107,7 +107,7 @@ impl Gossip {
                 true => "gossip is not responding",
                 false => "gossip has not started; check that advertise.gossip resolves",
             };
-            ServeError::Unavailable(reason.to_owned())
+            ServeError::Unavailable(reason.into())
         })
     }
 

@@ -20,7 +20,7 @@ const DISTRIBUTE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Handles a gossip request from another node.
 pub async fn serve(gossip: &Gossip, from: &NodeName, request: GossipRequest) -> Result<GossipReply, ServeError> {
     let node = ClusterHash::node_id(from);
-    let unavailable = || ServeError::Unavailable("gossip is not responding".to_owned());
+    let unavailable = || ServeError::Unavailable("gossip is not responding".into());
 
     match request {
         GossipRequest::Ping(bytes) => {
