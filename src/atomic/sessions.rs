@@ -24,7 +24,7 @@ use dynamomini_coordinator::Coordinator;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::{Namespace, NodeId};
 use dynamomini_placement::view::{Atomicity, ClusterView};
-use dynamomini_wire::atomic::{Bundle, BundleId, BundleReply, Outcome, Output, Relay, Transaction, Wait};
+use dynamomini_wire::atomic::{Bundle, BundleReply, Outcome, Output, Relay, Transaction, Wait};
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::election::{OwnerQuery, OwnerReport};
 use dynamomini_wire::error::ServeError;
@@ -34,7 +34,6 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::delivery::{Delivery, POLL_TIME, final_error};
-use crate::election::offers_to_resign;
 use crate::limits;
 use crate::renewal::Renewer;
 use crate::storage::Place;
@@ -233,13 +232,6 @@ impl AtomicNamespaces {
     pub async fn serve_query(&self, query: OwnerQuery) -> Result<OwnerReport, ServeError> {
         let place = self.with_outbox(&query.namespace, |outbox| outbox.place.clone())?;
         Ok(self.delivery.elector(&place).serve(query).await)
-    }
-
-    /// Checks whether the sender of a bundle should keep waiting for this node.
-    pub fn is_progressing(&self, bundle: &BundleId) -> bool {
-        let Ok(place) = self.with_outbox(&bundle.namespace, |outbox| outbox.place.clone()) else { return false };
-        let elector = self.delivery.elector(&place);
-        elector.is_busy() || !offers_to_resign(elector.delay())
     }
 
     fn with_outbox<T>(&self, namespace: &Namespace, f: impl FnOnce(&mut Outbox) -> T) -> Result<T, ServeError> {

@@ -43,17 +43,6 @@ pub struct Bundle {
     pub term: Option<Term>,
 }
 
-/// Identifies a bundle, in all attempts to deliver it.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct BundleId {
-    /// The atomic namespace.
-    pub namespace: Namespace,
-    /// The ID of the session.
-    pub session: u64,
-    /// The number of the bundle in its session.
-    pub sequence: u64,
-}
-
 /// The condition under which release 0.4.0 passes a bundle on to the preferred owner. Later releases ignore it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Relay {
@@ -69,11 +58,6 @@ impl Bundle {
     /// Returns the last part of the time until the deadline, in which a transaction may finish but none may start.
     pub fn overtime(&self) -> Duration {
         Duration::from_millis(self.transactions.iter().map(|(_, margin_ms)| *margin_ms).min().unwrap_or(0))
-    }
-
-    /// Returns the earliest protocol version that has all of the transactions.
-    pub fn protocol(&self) -> u8 {
-        5
     }
 
     /// Returns the step if the bundle consists of a [`Transaction::Wait`].
@@ -559,7 +543,6 @@ mod tests {
         assert_eq!(request(StagedStep::Copy { from: NodeId(2) }), "016e070102");
         let pieces = vec![Piece::New(Blob::copy(b"x")), Piece::Shared(4..5)];
         assert_eq!(request(StagedStep::Derive { base: 3, pieces }), "016e07020302000178010405");
-        assert_eq!(hex(&BundleId { namespace, session: 1, sequence: 2 }), "016e0102");
     }
 
     #[test]
