@@ -61,12 +61,6 @@ impl Zone {
     pub fn names_site(&self) -> bool {
         self.0.contains('/')
     }
-
-    /// Returns a name for the zone that releases without sites accept.
-    #[doc(hidden)]
-    pub fn flattened(&self) -> Self {
-        Self(Arc::from(self.0.replace('/', "-")))
-    }
 }
 
 impl Namespace {
