@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dynamomini_model::types::NodeId;
+use rand::seq::IndexedRandom;
 
 use crate::swim::Swim;
 use crate::swim::member::State;
 use crate::swim::message::{Accusation, Accuser, Belief, Header, Part, VERSION, Writer};
-use crate::swim::timers::Timer;
+use crate::swim::timers::{Timer, jitter};
 
 /// Delay before a new update is gossiped, so that simultaneous updates share a datagram.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
@@ -64,13 +65,13 @@ impl Swim {
         }
         self.broadcasts.next = None;
 
-        let targets = self.rng.sample(self.table.reachable(), self.config.fanout, |_| true);
+        let targets: Vec<NodeId> = self.table.reachable().sample(&mut self.rng, self.config.fanout).copied().collect();
         for target in &targets {
             self.send_parts(now, *target, &[]);
         }
 
         if !self.broadcasts.sends.is_empty() && !targets.is_empty() {
-            let next = now + self.rng.jitter(self.config.gossip_interval);
+            let next = now + jitter(&mut self.rng, self.config.gossip_interval);
             self.broadcasts.next = Some(next);
             self.timers.schedule(next, Timer::Gossip);
         }

@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use dynamomini_model::types::NodeId;
+use rand::RngExt;
 
 use crate::limits;
 use crate::swim::Swim;
@@ -402,7 +403,7 @@ impl Swim {
     fn declare_dead(&mut self, now: Duration, node: NodeId, accusers: Vec<Accuser>) {
         let Some(reported) = self.table.get(node).map(Member::liveness) else { return };
         let wait = self.config.retry_interval;
-        let retry_at = now + wait + self.rng.up_to(wait);
+        let retry_at = now + wait + self.rng.random_range(Duration::ZERO..=wait);
 
         self.table.change(node, |member| {
             member.state = State::Down(Death { at: now, accusers });

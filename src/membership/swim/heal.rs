@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use dynamomini_common::limits;
 use dynamomini_model::types::NodeId;
+use rand::RngExt;
+use rand::seq::{IndexedRandom, SliceRandom};
 
 use crate::swim::Swim;
 use crate::swim::member::State;
 use crate::swim::message::{Belief, Part, Writer};
-use crate::swim::timers::Timer;
+use crate::swim::timers::{Timer, jitter};
 
 /// Minimum time between rounds of retrying dead members.
 const RETRY_ROUND_INTERVAL: Duration = Duration::from_millis(200);
@@ -91,7 +93,7 @@ impl Swim {
         let Some(member) = self.table.get_mut(node) else { return };
         let timed_out = member.state == State::Unverified && now.saturating_sub(member.since) > UNVERIFIED_TIMEOUT;
         let wait = (member.retry_wait * 2).clamp(interval, max_wait);
-        let jittered = self.rng.jitter(wait);
+        let jittered = jitter(&mut self.rng, wait);
 
         if let Some(member) = self.table.get_mut(node) {
             member.retry_wait = wait;
@@ -110,10 +112,10 @@ impl Swim {
     pub(super) fn retry_dead_early(&mut self, now: Duration) {
         let down = self.table.iter().filter(|(_, member)| matches!(member.state, State::Down(_)));
         let mut nodes: Vec<NodeId> = down.map(|(node, _)| node).collect();
-        self.rng.shuffle(&mut nodes);
+        nodes.shuffle(&mut self.rng);
 
         for node in nodes.into_iter().take(EARLY_RETRIES_MAX) {
-            let soon = now + self.rng.up_to(self.config.retry_interval / 2);
+            let soon = now + self.rng.random_range(Duration::ZERO..=self.config.retry_interval / 2);
             if let Some(member) = self.table.get_mut(node)
                 && member.retry_at > soon
             {
@@ -152,7 +154,7 @@ impl Swim {
             self.seeds.addresses.iter().copied().filter(|address| !member_at(*address)).collect();
 
         let count = if alone { SEEDS_PER_ATTEMPT } else { 1 };
-        for address in self.rng.sample(&candidates, count, |_| true) {
+        for &address in candidates.sample(&mut self.rng, count) {
             let mut writer = Writer::new(&self.header(Belief::Unknown), self.config.datagram_max);
             writer.push(&Part::Hello);
             writer.push(&Part::Record(self.own.envelope()));
@@ -165,7 +167,7 @@ impl Swim {
             if alone { (self.seeds.wait * 2).clamp(interval, ISOLATED_SEED_BACKOFF_MAX) } else { SEED_RETRY_INTERVAL };
         // If all peers have become unreachable since the last attempt, the `clamp` above has cut the wait from
         // `SEED_RETRY_INTERVAL` to `ISOLATED_SEED_BACKOFF_MAX`.
-        let wait = self.rng.jitter(self.seeds.wait);
+        let wait = jitter(&mut self.rng, self.seeds.wait);
         self.seeds.next = now + wait;
         self.timers.schedule(self.seeds.next, Timer::Seeds);
     }

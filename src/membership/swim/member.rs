@@ -13,7 +13,6 @@ use dynamomini_model::types::NodeId;
 use crate::swim::event::Liveness;
 use crate::swim::message::Accuser;
 use crate::swim::record::{RecordVersion, Signed};
-use crate::swim::rng::mix;
 
 /// Window in which deaths are counted to detect flapping.
 const FLAP_WINDOW: Duration = Duration::from_secs(120);
@@ -178,6 +177,14 @@ impl Member {
 /// Contributions are combined with XOR, so the digest can be updated incrementally.
 pub(super) fn digest(node: NodeId, version: RecordVersion, class: u64) -> u64 {
     mix(mix(mix(node.0) ^ version.process_id) ^ version.incarnation) ^ mix(class)
+}
+
+/// Hashes a number with the SplitMix64 mixing function. Members compare their digests, so it must not change.
+fn mix(number: u64) -> u64 {
+    let mut z = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    z ^ (z >> 31)
 }
 
 /// The membership table. It excludes the local member.

@@ -117,7 +117,6 @@ mod message;
 mod own;
 mod probe;
 mod record;
-mod rng;
 mod sync;
 #[cfg(test)]
 mod tests;
@@ -130,6 +129,8 @@ use std::time::Duration;
 use dynamomini_common::limits;
 pub use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::NodeId;
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt, SeedableRng};
 
 use self::broadcast::BroadcastQueue;
 pub use self::config::Config;
@@ -140,7 +141,6 @@ use self::health::LocalHealth;
 use self::member::{Member, State, Table};
 use self::probe::{Probe, Relayed};
 pub use self::record::{Certificate, ClusterState, Record, RecordError, RecordVersion, Signed, Signer};
-use self::rng::SplitMix;
 use self::sync::SyncState;
 use self::timers::{Timer, Timers};
 
@@ -169,7 +169,7 @@ pub struct Swim {
     lost_name_conflict: bool,
     table: Table,
     health: LocalHealth,
-    rng: SplitMix,
+    rng: Xoshiro256PlusPlus,
     timers: Timers,
     probes: BTreeMap<u32, Probe>,
     relayed: BTreeMap<u32, Relayed>,
@@ -213,8 +213,8 @@ impl Swim {
     ) -> Result<Self, RecordError> {
         let me = record.node();
         let own = Signed::new(record, &*signer)?;
-        let mut rng = SplitMix::new(seed ^ me.0);
-        let last_seq = u32::try_from(rng.next() >> 32).unwrap_or(0);
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed ^ me.0);
+        let last_seq = rng.random();
 
         let mut swim = Self {
             config,
@@ -243,7 +243,7 @@ impl Swim {
         };
 
         swim.restore(now, restored);
-        let first = swim.rng.up_to(swim.config.probe_interval);
+        let first = swim.rng.random_range(Duration::ZERO..=swim.config.probe_interval);
         swim.timers.schedule(now + first, Timer::Tick);
         Ok(swim)
     }

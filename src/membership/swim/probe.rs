@@ -14,13 +14,15 @@
 use std::time::Duration;
 
 use dynamomini_model::types::NodeId;
+use rand::RngExt;
+use rand::seq::{IteratorRandom, SliceRandom};
 
 use crate::limits;
 use crate::swim::Swim;
 use crate::swim::event::{Effect, Event};
 use crate::swim::member::{Member, State};
 use crate::swim::message::{Accusation, Part, Writer, decode};
-use crate::swim::timers::Timer;
+use crate::swim::timers::{Timer, jitter};
 
 /// Port-unreachable errors trigger at most one probe of a member in this interval.
 const CLOSED_PORT_PROBE_INTERVAL: Duration = Duration::from_millis(200);
@@ -96,7 +98,7 @@ impl Swim {
     pub(super) fn tick(&mut self, now: Duration) {
         // Some periods have two probes, so lengthen the period to average one probe per `probe_interval`.
         let period = self.config.probe_interval * (RANDOM_PROBE_PERIODS + 1) / RANDOM_PROBE_PERIODS;
-        let interval = self.rng.jitter(period) * self.health.factor();
+        let interval = jitter(&mut self.rng, period) * self.health.factor();
         self.timers.schedule(now + interval, Timer::Tick);
 
         if self.left {
@@ -130,7 +132,7 @@ impl Swim {
             }
 
             self.round = self.table.reachable().to_vec();
-            self.rng.shuffle(&mut self.round);
+            self.round.shuffle(&mut self.rng);
         }
         None
     }
@@ -138,7 +140,7 @@ impl Swim {
     /// Inserts a member at a random position in the shuffled list.
     pub(super) fn add_to_probe_list(&mut self, node: NodeId) {
         if self.round.len() < limits::MEMBERS_REMEMBERED_MAX {
-            let at = self.rng.below(self.round.len() + 1);
+            let at = self.rng.random_range(0..=self.round.len());
             self.round.insert(at, node);
         }
     }
@@ -239,8 +241,8 @@ impl Swim {
         let Some(known_incarnation) = self.table.get(target).map(|member| member.version().incarnation) else { return };
 
         let table = &self.table;
-        let usable = |node: NodeId| node != target && table.get(node).is_some_and(|member| member.is_up());
-        let relays = self.rng.sample(table.reachable(), self.config.relays, usable);
+        let usable = |node: &NodeId| *node != target && table.get(*node).is_some_and(|member| member.is_up());
+        let relays = table.reachable().iter().copied().filter(usable).sample(&mut self.rng, self.config.relays);
 
         // If the target is suspect, include the suspicion. The relay then attaches the suspicion to its own ping, so
         // that the target can refute the suspicion.

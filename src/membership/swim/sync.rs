@@ -17,6 +17,7 @@ use crate::swim::event::Effect;
 use crate::swim::member::State;
 use crate::swim::message::{Accusation, Belief, MemberDigest, SyncReply, SyncRequest, VERSION};
 use crate::swim::record::{RecordVersion, Signed};
+use crate::swim::timers::jitter;
 
 /// Time for which the views of two members may differ before a sync starts. This gives gossip time to resolve recent
 /// differences without a sync.
@@ -228,7 +229,7 @@ impl Swim {
 
     fn schedule_next_sync(&mut self, now: Duration, useful: bool) {
         self.sync.empty_syncs = if useful { 0 } else { (self.sync.empty_syncs + 1).min(BACKOFF_FACTOR_MAX) };
-        self.sync.next = now + self.rng.jitter(self.config.sync_interval) * self.sync.empty_syncs.max(1);
+        self.sync.next = now + jitter(&mut self.rng, self.config.sync_interval) * self.sync.empty_syncs.max(1);
     }
 
     /// Applies a sync response, or returns `None` if the response is invalid. The result has three parts: whether the

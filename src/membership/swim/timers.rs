@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dynamomini_model::types::NodeId;
+use rand::{Rng, RngExt};
 
 /// The action to take when a timer fires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,4 +56,9 @@ impl Timers {
         self.0.remove(&(when, timer));
         Some(timer)
     }
+}
+
+/// Returns 90% to 110% of `around`, so that the timers of different members do not synchronize.
+pub(super) fn jitter(rng: &mut impl Rng, around: Duration) -> Duration {
+    rng.random_range(around * 9 / 10..=around * 11 / 10)
 }
