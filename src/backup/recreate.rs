@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use anyhow::bail;
 use dynamomini_client::Client;
@@ -148,7 +147,11 @@ fn settings(policy: &NamespacePolicy, rate_limit: Option<RateLimit>) -> Namespac
 
 /// Formats settings as flags of `namespace create`, each preceded by a space.
 fn flags(settings: &NamespaceSettings) -> Vec<String> {
-    let ttl = |ttl| if ttl == NamespaceSettings::NO_TTL { "never".to_owned() } else { exact_duration(ttl) };
+    let ttl = |ttl| match ttl {
+        NamespaceSettings::NO_TTL => "never".to_owned(),
+        // Without spaces, the duration needs no quotes in a shell.
+        ttl => humantime::format_duration(ttl).to_string().replace(' ', ""),
+    };
     let rate = |rate: u64| if rate == NamespaceSettings::UNLIMITED { "unlimited".to_owned() } else { rate.to_string() };
     let flags = [
         settings.r.map(|r| format!(" -r {r}")),
@@ -164,14 +167,6 @@ fn flags(settings: &NamespaceSettings) -> Vec<String> {
         settings.eviction.map(|policy| format!(" --eviction {policy}")),
     ];
     flags.into_iter().flatten().collect()
-}
-
-/// Formats a duration in the largest unit that represents it exactly.
-fn exact_duration(duration: Duration) -> String {
-    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
-    let millis = duration.as_millis();
-    let (size, unit) = units.into_iter().find(|(size, _)| millis.is_multiple_of(*size)).unwrap_or((1, "ms"));
-    format!("{}{unit}", millis / size)
 }
 
 #[cfg(test)]

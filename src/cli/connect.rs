@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use bytes::Bytes;
+use data_encoding::HEXLOWER_PERMISSIVE;
 use dynamomini_backup::jsonl::from_base64;
 use dynamomini_client::{Client, ClientError, Hedging};
 use dynamomini_common::meter::quantity::span;
+use dynamomini_common::renewal::renewal_deadline;
 use dynamomini_config::merge::Inputs;
 use dynamomini_config::settings::CLIENT;
 use dynamomini_config::{ClientConfig, ClientFlags, ConfigError, HostChecks, load_client};
 use dynamomini_daemon::runtime::Runtime;
-use dynamomini_doctor::renewal_deadline;
 use dynamomini_model::types::{Invalid, Namespace, NodeName};
 use dynamomini_transport::TlsMaterial;
 
@@ -188,18 +189,12 @@ impl KeyEncoding {
     pub(crate) fn decode(self, text: &str) -> Result<Bytes, Usage> {
         let bytes = match self {
             Self { key_base64: true, .. } => from_base64(text),
-            Self { key_hex: true, .. } => from_hex(text),
+            Self { key_hex: true, .. } => HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok(),
             Self { .. } => Some(text.as_bytes().to_vec()),
         };
         let encoding = if self.key_hex { "hexadecimal with two digits per byte" } else { "base64" };
         bytes.map(Bytes::from).ok_or_else(|| Usage(format!("the key {text:?} is not {encoding}")))
     }
-}
-
-fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digit = |digit: u8| char::from(digit).to_digit(16).and_then(|value| u8::try_from(value).ok());
-    let pairs = text.as_bytes().chunks(2);
-    pairs.map(|pair| Some(digit(*pair.first()?)? << 4 | digit(*pair.get(1)?)?)).collect()
 }
 
 #[cfg(test)]

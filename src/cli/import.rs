@@ -26,9 +26,9 @@ const CHECK_PROGRESS_KEYS: u64 = 100_000;
   * objects such as {\"key\": \"k\", \"value\": \"v\"}, either one per line or in a JSON array
   * a Redis or Valkey dump (dump.rdb)
 
-The format is detected automatically. The file may be compressed with gzip, and JSON may be UTF-8 or UTF-16. The whole \
-file is checked before the import starts. If a dump, a JSON array or a gzip file is corrupt, nothing is imported. \
-Standard input is not checked in advance, and is imported as it arrives.
+The format is detected automatically. The file may be compressed with gzip, and JSON may be UTF-8, or UTF-16 with a \
+byte order mark. The whole file is checked before the import starts. If a dump, a JSON array or a gzip file is \
+corrupt, nothing is imported. Standard input is not checked in advance, and is imported as it arrives.
 
 JSON goes into the client's namespace. Each database of a dump goes into the namespace in which Redis clients find it, \
 unless --namespace names another one.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
+use data_encoding::HEXLOWER;
 use dynamomini_client::Client;
 use dynamomini_model::types::NodeName;
 use dynamomini_placement::catalog::revocations::{Revocation, RevocationChange};
@@ -360,7 +361,7 @@ fn revocation_table(revocations: &[(&KeyHash, &Revocation)], now_ms: u64) -> Str
     for (key, revocation) in revocations {
         let Revocation { role, name, expires_ms, revoked_ms, revoked_by } = revocation;
         let expires = if revocation.has_expired(now_ms) { "expired".to_owned() } else { date(*expires_ms) };
-        rows.push(row([role, name, &hex(&key[..8]), &date(*revoked_ms), revoked_by, &expires]));
+        rows.push(row([role, name, &HEXLOWER.encode(&key[..8]), &date(*revoked_ms), revoked_by, &expires]));
     }
     table(&rows)
 }
@@ -368,11 +369,7 @@ fn revocation_table(revocations: &[(&KeyHash, &Revocation)], now_ms: u64) -> Str
 fn revocation_object(key: &KeyHash, revocation: &Revocation) -> Value {
     let Revocation { role, name, expires_ms, revoked_ms, revoked_by } = revocation;
     json!({
-        "role": role, "name": name, "public_key": hex(key), "expires_ms": expires_ms, "revoked_ms": revoked_ms,
+        "role": role, "name": name, "public_key": HEXLOWER.encode(key), "expires_ms": expires_ms, "revoked_ms": revoked_ms,
         "revoked_by": revoked_by,
     })
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -1,6 +1,6 @@
 //! `dynamomini watch`: prints changes to the keys with a prefix as they happen.
 
-use std::fs::{File, OpenOptions, TryLockError};
+use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,7 +9,6 @@ use anyhow::Context as _;
 use dynamomini_backup::jsonl;
 use dynamomini_client::{Change, Client, Resume, Watch, WatchOptions};
 use dynamomini_common::escape::escape;
-use dynamomini_common::{limits, text};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
@@ -107,7 +106,7 @@ fn lock(state: &Path, watched: &str) -> anyhow::Result<File> {
         Err(TryLockError::Error(error)) => return Err(error).with_context(failed),
     }
 
-    let earlier = text::read_file(&path, limits::CONFIG_FILE_MAX).with_context(failed)?;
+    let earlier = fs::read_to_string(&path).with_context(failed)?;
     if state.exists() && !earlier.is_empty() && earlier != watched {
         anyhow::bail!(
             "{} belongs to a watch of another namespace or prefix; give each watch its own --state file",
@@ -120,7 +119,7 @@ fn lock(state: &Path, watched: &str) -> anyhow::Result<File> {
 
 /// Reads the resume token from a state file. Returns `None` if the file does not exist.
 fn load(file: &Path) -> anyhow::Result<Option<Resume>> {
-    let text = match text::read_file(file, limits::CONFIG_FILE_MAX) {
+    let text = match fs::read_to_string(file) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         text => text.with_context(|| format!("failed to read {}", file.display()))?,
     };

@@ -4,6 +4,8 @@
 //! [`mod@env`]: all other crates get their clock, random numbers and tasks from it, which makes simulations
 //! deterministic.
 
+#[cfg(feature = "server")]
+pub mod clock_skew;
 pub mod coverage;
 pub mod env;
 #[cfg(feature = "server")]
@@ -19,6 +21,8 @@ pub mod limits;
 #[cfg(feature = "server")]
 pub mod log_limiter;
 pub mod meter;
+#[cfg(feature = "server")]
+pub mod renewal;
 #[cfg(feature = "server")]
 pub mod state_file;
 #[cfg(feature = "server")]

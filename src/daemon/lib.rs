@@ -216,10 +216,9 @@ async fn start(
         // commands to the owners of a key.
         None => drop(dynamomini_resp::register_interpreter(&node.local(), redis::script_limits(config), env)),
     }
-    // Keep the words "node serves" in this message: scripts written for earlier releases wait for them in the log.
     tracing::info!(
         node = %config.name, cluster = %config.cluster, quic = %config.listen.quic, admin = %address,
-        version = env!("CARGO_PKG_VERSION"), "node started: the node serves requests"
+        version = env!("CARGO_PKG_VERSION"), "node started"
     );
     Ok(Started { config: config.clone(), node, reloader, redis_tasks, lock })
 }

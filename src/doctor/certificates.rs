@@ -3,26 +3,15 @@
 
 use std::collections::BTreeMap;
 
+use dynamomini_common::renewal::EXPIRES_SOON_S;
 use dynamomini_model::types::NodeName;
 use dynamomini_wire::examine::{CertificateExpiry, NodeReport};
 
 use crate::format::{duration, names};
 use crate::{Finding, Kind, QueryResult, Severity, clocks, responders};
 
-/// An upcoming expiry is reported at most this many seconds in advance.
-const EXPIRES_SOON_S: i64 = 14 * 86_400;
 /// The remaining validity below which the finding is critical, in seconds.
 const CRITICAL_S: i64 = 2 * 86_400;
-
-/// Returns the time by which a certificate should have been renewed. All times are in seconds since the Unix epoch.
-///
-/// The deadline is two weeks before expiry, or the start of the last quarter of the validity period, whichever is
-/// later. The second rule is for short-lived certificates, some of which are valid for only hours. Automatic renewal
-/// normally meets the deadline, because it replaces a certificate when about a third of the validity period is left.
-pub fn renewal_deadline(not_before_s: i64, not_after_s: i64) -> i64 {
-    let validity_s = not_after_s.saturating_sub(not_before_s);
-    not_after_s.saturating_sub((validity_s / 4).clamp(0, EXPIRES_SOON_S))
-}
 
 pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
     let expiring = expiring(queries, |report| &report.certificates);

@@ -1,26 +1,14 @@
 //! Detects clock skew. If enough nodes agree on the time, also identifies the node whose clock is wrong.
 
+use dynamomini_common::clock_skew::{SKEW_WARNING_MS, describe_offset};
 use dynamomini_model::types::NodeName;
 
 use crate::format::{duration, names};
 use crate::{Finding, Kind, QueryResult, Severity, responders};
 
-/// Clock skew above this is reported.
-const SKEW_WARNING_MS: i64 = 1_000;
 /// If a node's clock is ahead by more than this, other nodes no longer advance their hybrid logical clocks to its
 /// timestamps.
 const SKEW_CRITICAL_MS: i64 = 60_000;
-
-/// Describes a clock's offset from the other clocks, if it is large enough to report.
-pub fn describe_clock_skew(offset_ms: impl Into<i64>) -> Option<String> {
-    let offset_ms = offset_ms.into();
-    (offset_ms.saturating_abs() > SKEW_WARNING_MS).then(|| describe_offset(offset_ms))
-}
-
-fn describe_offset(offset_ms: i64) -> String {
-    let direction = if offset_ms > 0 { "ahead of" } else { "behind" };
-    format!("{} s {direction}", offset_ms.unsigned_abs() / 1_000)
-}
 
 /// Returns each node's clock offset and the uncertainty of that offset, in milliseconds. Offsets are relative to the
 /// clock of the host that collected the reports.

@@ -28,8 +28,6 @@ mod tasks;
 mod tests;
 
 pub use availability::{Availability, Levels};
-pub use certificates::renewal_deadline;
-pub use clocks::describe_clock_skew;
 pub use dynamomini_model::finding_kind::Kind;
 use dynamomini_model::types::NodeName;
 use dynamomini_placement::view::ClusterView;

@@ -3,9 +3,10 @@
 //! A node is ready if it is a useful place to send requests. A load balancer drops the nodes that are not, so a problem
 //! counts only if other nodes are likely to be better off.
 
-use dynamomini_doctor::{Levels, describe_clock_skew};
-use dynamomini_membership::members::peer::Access;
+use dynamomini_common::clock_skew::describe_clock_skew;
+use dynamomini_doctor::Levels;
 use dynamomini_handles::NodeHandles;
+use dynamomini_membership::members::peer::Access;
 use dynamomini_model::types::{Namespace, NodeId, PartitionId};
 use dynamomini_placement::view::ClusterView;
 use dynamomini_repair::recovery;

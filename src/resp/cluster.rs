@@ -1,5 +1,6 @@
 //! The `CLUSTER` command, which presents the slot map of [`crate::topology`] in Redis's formats.
 
+use data_encoding::HEXLOWER;
 use dynamomini_commands::args::{Args, is};
 use dynamomini_commands::reply::{CommandError, CommandResult, Reply};
 use dynamomini_model::types::NodeName;
@@ -82,7 +83,7 @@ pub(super) async fn cluster(scope: CommandScope, args: Args) -> CommandResult {
 /// Returns a stable node ID in Redis's format of 40 hexadecimal digits.
 pub(super) fn node_id(name: &NodeName) -> String {
     let hash = digest::digest(&digest::SHA256, name.as_str().as_bytes());
-    hash.as_ref().iter().take(20).map(|byte| format!("{byte:02x}")).collect()
+    HEXLOWER.encode(&hash.as_ref()[..20])
 }
 
 fn number(number: u16) -> Reply {

@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use data_encoding::HEXLOWER_PERMISSIVE;
 use dynamomini_commands::abbreviation::OmittedScripts;
 use dynamomini_commands::args::{Args, is};
 use dynamomini_commands::envelope::{Caller, ChannelRule, CommandOutput, ScriptedReply, ScriptedTransaction};
@@ -198,9 +199,7 @@ fn parse_id(text: &[u8]) -> Option<ScriptId> {
     if text.len() != 2 * id.len() {
         return None;
     }
-    for (index, digit) in text.iter().enumerate() {
-        id[index / 2] = id[index / 2] << 4 | u8::try_from(char::from(*digit).to_digit(16)?).ok()?;
-    }
+    HEXLOWER_PERMISSIVE.decode_mut(text, &mut id).ok()?;
     Some(id)
 }
 

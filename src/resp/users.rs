@@ -10,6 +10,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use data_encoding::HEXLOWER_PERMISSIVE;
 use dynamomini_common::text;
 use dynamomini_transport::certs::subject::parse_grant;
 use dynamomini_transport::{Grants, Identity};
@@ -160,9 +161,7 @@ impl FromStr for Users {
 }
 
 fn parse_hash(hex: &str) -> Option<Vec<u8>> {
-    let is_hash = hex.len() == 2 * digest::SHA256_OUTPUT_LEN && hex.is_ascii();
-    let byte = |index: usize| u8::from_str_radix(&hex[index..index + 2], 16).ok();
-    is_hash.then(|| (0..hex.len()).step_by(2).map(byte).collect()).flatten()
+    HEXLOWER_PERMISSIVE.decode(hex.as_bytes()).ok().filter(|hash| hash.len() == digest::SHA256_OUTPUT_LEN)
 }
 
 #[cfg(test)]

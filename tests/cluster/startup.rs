@@ -342,7 +342,7 @@ async fn node_notifies_systemd_and_uses_journal_format() {
     systemd.wait_for("STOPPING=1\nEXTEND_TIMEOUT_USEC=130000000\n").await;
     let log = wait_for_exit(&mut node).await;
     // The first line is a warning, because the node has neither members nor seeds.
-    assert!(log.starts_with("<4> WARN ") && log.contains("\n<6> INFO dynamomini_daemon: node started: "), "{log}");
+    assert!(log.starts_with("<4> WARN ") && log.contains("\n<6> INFO dynamomini_daemon: node started "), "{log}");
 
     std::fs::write(node.dir.path().join("n9.crt"), "no certificate").unwrap();
     start(&mut node);

@@ -4,11 +4,14 @@ use crate::source::{Source, Violation, is_within};
 
 /// Modules without I/O, clocks, randomness or tasks. They may only import each other.
 const PURE: &[&str] = &[
+    "common::clock_skew",
     "common::escape",
     "common::knobs",
     "common::labels",
     "common::limits",
     "common::meter",
+    "common::renewal",
+    "common::stored_fields",
     "common::time_bounds",
     "model",
     "collections",
@@ -47,6 +50,7 @@ const IMPURE: &[&str] = &[
 const EXEMPT: &[(&str, &str)] = &[
     // The generators are seeded by the caller. Clippy forbids those that seed themselves.
     ("commands", "rand"),
+    ("membership::swim", "rand"),
     // This is the name of Lua's library, not the crate.
     ("commands::lua", "redis"),
     // Only a clock can enforce the time limit of a script.

@@ -9,6 +9,7 @@
 
 use std::sync::Arc;
 
+use dynamomini_common::stored_fields::StoredFields;
 use serde::{Serialize, Serializer};
 
 use crate::seal::keyring::{Keyring, KeyringError};
@@ -22,10 +23,8 @@ pub struct EpochKeyring {
     pub ring: Arc<Keyring>,
 }
 
-/// The encoding stays compatible with older releases that do not support revocation. Those releases decode one keyring
-/// and ignore any bytes after it. In epoch 0, only the keyring is encoded. In later epochs, an empty keyring comes
-/// first, followed by the epoch and the real keyring. The older releases then see only the empty keyring and get no
-/// keys.
+/// In epoch 0, only the keyring is encoded. In later epochs, an empty keyring comes first, and the epoch and the real
+/// keyring are [appended](StoredFields) to it.
 impl Serialize for EpochKeyring {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self.epoch {
@@ -46,8 +45,9 @@ impl EpochKeyring {
     /// # Errors
     /// Fails if the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, postcard::Error> {
-        let (first, rest) = postcard::take_from_bytes::<Keyring>(bytes)?;
-        let (epoch, ring) = if rest.is_empty() { (0, first) } else { postcard::from_bytes(rest)? };
+        let mut fields = StoredFields::new(bytes);
+        let first: Keyring = fields.required()?;
+        let (epoch, ring) = fields.appended()?.unwrap_or((0, first));
         Ok(Self { epoch, ring: Arc::new(ring) })
     }
 
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn earlier_releases_read_only_the_first_epoch() {
+    fn later_epochs_follow_an_empty_keyring() {
         for epoch in [0, 1, 300] {
             let keys = keyring(epoch, 1);
             assert_eq!(EpochKeyring::decode(&keys.encode()).unwrap(), keys);

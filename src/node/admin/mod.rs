@@ -12,7 +12,7 @@ mod routes;
 mod state;
 
 pub use listener::{Admin, AdminError};
-pub use process::{disk, read_system_value, usage, usage_details};
+pub use process::{disk, usage, usage_details};
 pub use render::text;
 pub use report::{health, hints_for, report, stop_verdict, sync};
 pub use state::AdminState;

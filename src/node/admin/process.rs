@@ -77,13 +77,6 @@ fn from_ticks(ticks: u64) -> Duration {
     Duration::from_millis(ticks.saturating_mul(1_000) / clock_ticks_per_second().max(1))
 }
 
-/// Returns the first word after `name` on a line that starts with `name`, in a system file such as `/proc/meminfo`.
-/// Returns `None` if the file is unreadable or has no such line.
-pub fn read_system_value(file: &str, name: &str) -> Option<String> {
-    let text = fs::read_to_string(file).ok()?;
-    text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next().map(str::to_owned))
-}
-
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use dynamomini_common::env::{Env, PersistentFailure, millis};
 use dynamomini_common::meter::{micros, quantity};
-use dynamomini_doctor::{NEVER_HEARD_MS, renewal_deadline};
+use dynamomini_common::renewal::renewal_deadline;
+use dynamomini_doctor::NEVER_HEARD_MS;
+use dynamomini_handles::NodeHandles;
 use dynamomini_membership::members::gossip::{GossipSummary, PeerSummary};
 use dynamomini_membership::members::views;
-use dynamomini_handles::NodeHandles;
 use dynamomini_model::capacity::{Resource, ResourceUsage};
 use dynamomini_model::types::{NodeId, Site};
 use dynamomini_repair::{gc, sync};

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::error::CatalogError;
@@ -151,7 +152,7 @@ impl RevocationChange {
     pub fn describe(&self) -> String {
         match self {
             Self::Revoke { key, revocation } => {
-                let key = key.iter().fold(String::new(), |hex, byte| format!("{hex}{byte:02x}"));
+                let key = HEXLOWER.encode(key);
                 format!("revoke {} {} with the public key {key}", revocation.role, revocation.name)
             }
             Self::Prune { .. } => "prune expired revocations".to_owned(),

@@ -8,10 +8,10 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
+use dynamomini_common::{envelope, files};
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::{Copies, Epoch, PartitionId};
-use dynamomini_storage::envelope;
 use serde::{Deserialize, Serialize};
 
 use crate::limits;
@@ -55,7 +55,7 @@ pub fn save(path: &Path, hash: &ClusterHash, trees: &Trees) -> io::Result<()> {
     });
 
     let body = postcard::to_stdvec(&saved).map_err(io::Error::other)?;
-    dynamomini_storage::replace_file(path, &envelope::wrap(MAGIC, &body, checksum(hash)))
+    files::replace_file(path, &envelope::wrap(MAGIC, &body, checksum(hash)))
 }
 
 /// Loads the saved trees, if any, and removes the file. Returns the number of partitions that were restored.
@@ -64,7 +64,7 @@ pub fn save(path: &Path, hash: &ClusterHash, trees: &Trees) -> io::Result<()> {
 /// Fails if the file can be neither truncated nor removed. If the node continued, the file would become stale, and a
 /// later start would still trust it.
 pub fn load(path: &Path, hash: &ClusterHash, trees: &Trees) -> io::Result<usize> {
-    let read = dynamomini_storage::read_file(path, limits::TREE_FILE_MAX);
+    let read = files::read_file(path, limits::TREE_FILE_MAX);
     invalidate(path)?;
     let bytes = match read {
         Ok(Some(bytes)) => bytes,
@@ -106,7 +106,7 @@ fn invalidate(path: &Path) -> io::Result<()> {
         Err(error) => Err(error),
     };
 
-    match dynamomini_storage::remove_file(path) {
+    match files::remove_file(path) {
         Err(error) if truncated.is_ok() => {
             tracing::warn!(path = %path.display(), %error, "failed to remove the saved hash trees; truncated the file instead");
             Ok(())

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use dynamomini_common::env::{Backoff, Env};
 use dynamomini_common::limits;
+use dynamomini_common::state_file::StateFile;
 use dynamomini_model::types::{ClusterName, NodeName};
-use dynamomini_storage::StateFile;
 use dynamomini_transport::{Endpoint, Expect, link};
 use dynamomini_wire::rpc::{ClusterInfo, Reply, Request, Traced};
 use tokio::sync::mpsc;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini_common::env::PollScheduler;
+use dynamomini_common::state_file::StateFile;
 use dynamomini_model::types::NodeId;
-use dynamomini_storage::StateFile;
 use dynamomini_transport::datagram::PORT_PROBE;
 use dynamomini_transport::release::is_too_old;
 use dynamomini_transport::tls::TlsError;

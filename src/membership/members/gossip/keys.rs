@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use dynamomini_common::env::Env;
-use dynamomini_storage::StateFile;
+use dynamomini_common::state_file::StateFile;
 use dynamomini_wire::gossip::KeyStatus;
 use parking_lot::{Mutex, MutexGuard};
 use rand::Rng;

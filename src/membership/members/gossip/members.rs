@@ -5,8 +5,8 @@ use std::io;
 use std::path::Path;
 
 use dynamomini_common::env::Env;
+use dynamomini_common::state_file::StateFile;
 use dynamomini_model::hash::ClusterHash;
-use dynamomini_storage::StateFile;
 use dynamomini_wire::blob::Blob;
 use serde::{Deserialize, Serialize};
 

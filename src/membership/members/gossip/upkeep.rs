@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use dynamomini_common::clock_skew::describe_clock_skew;
 use dynamomini_common::env::{pause, wait_idle};
-use dynamomini_doctor::describe_clock_skew;
 use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::{NodeId, Zone};
 use dynamomini_placement::view::ClusterView;

@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dynamomini_common::clock_skew::describe_clock_skew;
 use dynamomini_common::meter::quantity;
-use dynamomini_doctor::{describe_clock_skew, renewal_deadline};
+use dynamomini_common::renewal::renewal_deadline;
 use dynamomini_model::types::NodeId;
 
 use crate::limits;
