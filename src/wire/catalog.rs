@@ -12,9 +12,6 @@ use dynamomini_placement::redis_databases::RedisDatabases;
 use dynamomini_placement::view::ClusterView;
 use serde::{Deserialize, Serialize};
 
-/// The first protocol version with a catalog.
-pub const PROTOCOL: u8 = 3;
-
 /// A request concerning the catalog.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum CatalogRequest {
@@ -183,12 +180,4 @@ impl SiblingCount {
             self.describe()?
         ))
     }
-}
-
-/// Returns the error message for a catalog request that is rejected because `members` still run a release that does not
-/// support it.
-pub fn upgrade_incomplete(members: &[NodeName]) -> String {
-    let names: Vec<&str> = members.iter().map(NodeName::as_str).collect();
-    let verb = if names.len() == 1 { "runs" } else { "run" };
-    format!("this command requires an upgraded cluster, but {} still {verb} an older release", names.join(", "))
 }

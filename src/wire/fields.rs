@@ -20,14 +20,13 @@ use crate::consensus::{Applied, Prepared};
 use crate::error::ServeError;
 use crate::examine::{ExamineReply, ExplainedOutcome};
 use crate::layout::{LayoutReply, LayoutRequest, Update};
-use crate::pubsub::PubsubRequest;
 use crate::relay::Payload;
 use crate::rpc::{Reply, Request, Traced};
 
 /// The first protocol version that has optional fields.
 pub const PROTOCOL: u8 = 4;
 
-/// The tags of the optional fields. A tag is never reused.
+/// The tags of the optional fields. A tag is never reused, so the gaps stay.
 const SUBMISSION_FORWARDED: u16 = 1;
 const PREPARE_ATTEMPTS: u16 = 2;
 const PROMISE_FORWARDED: u16 = 3;
@@ -46,7 +45,6 @@ const ERROR_CODES: u16 = 15;
 const CONNECT_FAILURE_CAUSE: u16 = 16;
 const DETAILS_TIGHT_QUOTAS: u16 = 17;
 const PAGE_KEYS_ONLY: u16 = 18;
-const POLL_WANTS_ITEMS: u16 = 30;
 const CATALOG_KEYSPACE_EVENTS: u16 = 31;
 const CATALOG_OUT_OF_DATE: u16 = 40;
 const DETAILS_OUT_OF_DATE: u16 = 41;
@@ -174,7 +172,6 @@ impl Message for Traced {
             }
             Request::Get(get) => fields.field(GET_SLOPPY, 0, &mut get.sloppy),
             Request::FetchLivePage(page) => fields.field(PAGE_KEYS_ONLY, 0, &mut page.keys_only),
-            Request::Pubsub(PubsubRequest::Poll { wants_items, .. }) => fields.field(POLL_WANTS_ITEMS, 0, wants_items),
             Request::Accept(items) => items.iter_mut().enumerate().try_for_each(|(item, (_, accept))| {
                 fields.field(ACCEPT_FORWARDED, item, &mut accept.forwarded)?;
                 fields.field(ACCEPT_DELTA, item, &mut accept.delta)
