@@ -43,7 +43,7 @@
 //! | Monitor the client | [`Client::metrics`](client::Client::metrics), and `tracing` [spans](client#observability) |
 //! | Inspect and administer the cluster | [`Client`](client::Client) methods and the types in [`cluster`] |
 //!
-//! A program that uses the API documented here also works with the next release.
+//! A program that uses the items that the manual or the examples name also works with the next release.
 
 #![deny(missing_docs, rustdoc::private_intra_doc_links)]
 
@@ -113,3 +113,8 @@ pub mod cluster {
 #[cfg(all(doctest, feature = "json"))]
 #[doc = include_str!("../docs/applications/rust.md")]
 struct Manual;
+
+/// Compiles the programs in the manual of the previous release as doctests.
+#[cfg(all(doctest, feature = "json"))]
+#[doc = include_str!("../tests/compat/2181b37b/programs.md")]
+struct PreviousManual;

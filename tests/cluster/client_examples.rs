@@ -20,7 +20,7 @@ const EXAMPLES: [(&str, &str); 7] = [
 async fn examples_run() {
     let targets = EXAMPLES.map(|(name, _)| format!("--example={name}"));
     let build = ["build", "--locked", "--quiet", "--all-features"].into_iter();
-    cargo(&build.chain(targets.iter().map(String::as_str)).collect::<Vec<&str>>(), &[]);
+    cargo(&build.chain(targets.iter().map(String::as_str)).collect::<Vec<&str>>());
 
     let cluster = Cluster::start(&["--storage", "memory"]).await;
     for (name, expected) in EXAMPLES {

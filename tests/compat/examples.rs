@@ -29,7 +29,7 @@ async fn released_examples_run_against_current_code() {
     assert_eq!(files, EXAMPLES.map(|(example, _)| format!("{example}.rs")).into());
 
     // Build the examples. This is a no-op if they were already built along with the whole test suite.
-    cargo(&["build", "--locked", "--quiet", "--all-features", "--example=released_*"], &[]);
+    cargo(&["build", "--locked", "--quiet", "--all-features", "--example=released_*"]);
 
     let cluster = Cluster::start(&SETTINGS).await;
     for (example, expected) in EXAMPLES {

@@ -2,7 +2,7 @@
 //! release keep working, and that current nodes run next to nodes of the previous release.
 //!
 //! Each release has a directory with an archive of data that it wrote. That of the previous release also has its examples,
-//! and lists of its client API, commands, messages, outputs and settings. Only the previous release is built.
+//! the programs in its manual, and lists of its commands, messages, outputs and settings.
 //! docs/development.md explains how to add a release.
 
 #![allow(clippy::unwrap_used, reason = "this crate is tests only")]
@@ -16,7 +16,6 @@ mod processes;
 #[path = "../support/steady.rs"]
 mod steady;
 
-mod api_json;
 mod atomic_data;
 mod data_set;
 mod founder_data;
@@ -29,7 +28,6 @@ mod samples;
 mod stream_data;
 mod workload;
 
-mod api;
 mod clients;
 mod commands;
 mod data;

@@ -1,12 +1,11 @@
-//! QUIC connections that offer only the protocols of an earlier release. The framing is written out here, so that it
+//! QUIC connections that offer only the protocol of the previous release. The framing is written out here, so that it
 //! cannot change together with the code under test.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 use dynamomini_transport::tls::ring_provider;
-use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
+use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{Connection, Endpoint, RecvStream, SendStream};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -20,60 +19,26 @@ use crate::released::PREVIOUS_PROTOCOL;
 const LANE: u8 = 1;
 const DEADLINE_MS: u32 = 20_000;
 
-/// Returns the protocols that a release offers if its newest one is `protocol`, newest first.
-fn alpn(protocol: u8, is_node: bool) -> Vec<Vec<u8>> {
-    let duplex = (2..=protocol).rev().filter(|_| is_node).map(|number| format!("dynamomini-duplex/{number}"));
-    let plain = (1..=protocol).rev().map(|number| format!("dynamomini/{number}"));
-    duplex.chain(plain).map(String::into_bytes).collect()
-}
-
 fn certificate(cluster: &Cluster, name: &str) -> CertificateDer<'static> {
     CertificateDer::from_pem_file(cluster.dir().join(format!("certs/{name}.crt"))).unwrap()
 }
 
-fn key(cluster: &Cluster, name: &str) -> PrivateKeyDer<'static> {
-    PrivateKeyDer::from_pem_file(cluster.dir().join(format!("certs/{name}.key"))).unwrap()
-}
-
-fn address(cluster: &Cluster, node: usize) -> SocketAddr {
-    cluster.field(node, "quic").parse().unwrap()
-}
-
-/// Connects to a node with the protocols up to `protocol`, and the certificate of `name`, which is `admin` or a node.
-pub(crate) async fn connect(
-    protocol: u8,
-    name: &str,
-    cluster: &Cluster,
-    node: usize,
-) -> Result<Connection, quinn::ConnectionError> {
+/// Connects to a node as an administrator.
+async fn connect(cluster: &Cluster, node: usize) -> Connection {
+    let key = PrivateKeyDer::from_pem_file(cluster.dir().join("certs/admin.key")).unwrap();
     let mut roots = rustls::RootCertStore::empty();
     roots.add(certificate(cluster, "ca")).unwrap();
     let mut tls = rustls::ClientConfig::builder_with_provider(ring_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .with_root_certificates(roots)
-        .with_client_auth_cert(vec![certificate(cluster, name)], key(cluster, name))
+        .with_client_auth_cert(vec![certificate(cluster, "admin")], key)
         .unwrap();
-    tls.alpn_protocols = alpn(protocol, name != "admin");
+    tls.alpn_protocols = vec![format!("dynamomini/{PREVIOUS_PROTOCOL}").into_bytes()];
 
     let config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
     let endpoint = Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
-    endpoint.connect_with(config, address(cluster, node), "localhost").unwrap().await
-}
-
-/// Listens at the address of a stopped node, with that node's certificate and the protocols up to `protocol`.
-pub(crate) fn listen(protocol: u8, cluster: &Cluster, node: usize) -> Endpoint {
-    let name = cluster.name(node);
-    let mut tls = rustls::ServerConfig::builder_with_provider(ring_provider())
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .unwrap()
-        .with_no_client_auth()
-        .with_single_cert(vec![certificate(cluster, name.as_str())], key(cluster, name.as_str()))
-        .unwrap();
-    tls.alpn_protocols = alpn(protocol, true);
-
-    let config = quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls).unwrap()));
-    Endpoint::server(config, address(cluster, node)).unwrap()
+    endpoint.connect_with(config, cluster.field(node, "quic").parse().unwrap(), "localhost").unwrap().await.unwrap()
 }
 
 /// A stream that carries one request at a time.
@@ -89,7 +54,7 @@ impl Lane {
     /// Connects to a node as an administrator's client of the previous release.
     pub(crate) async fn open(cluster: &Cluster, node: usize) -> Self {
         let started = Instant::now();
-        let connection = connect(PREVIOUS_PROTOCOL, "admin", cluster, node).await.unwrap();
+        let connection = connect(cluster, node).await;
         let (mut send, receive) = connection.open_bi().await.unwrap();
         send.write_all(&[LANE]).await.unwrap();
         Self { send, receive, started, sequence: 0 }

@@ -77,7 +77,9 @@ pub(crate) const V0_5_0: Release = Release {
     has_or_map: true,
 };
 
-/// The newest release. It is the only release whose program the tests build and run.
+/// The newest release whose nodes must be rejected.
+pub(crate) const TOO_OLD: &Release = &V0_4_0;
+/// The newest release.
 pub(crate) const PREVIOUS: &Release = &V0_5_0;
 /// The version that the previous release reports.
 pub(crate) const PREVIOUS_VERSION: &str = "0.5.0";
@@ -137,18 +139,20 @@ impl Release {
     pub(crate) fn file(&self, name: &str) -> PathBuf {
         compat_dir().join(self.name).join(name)
     }
+
+    /// Returns the path of the release's program, and builds it from the repository's history if necessary.
+    pub(crate) fn program(&self) -> String {
+        let mut script = Command::new(compat_dir().join("released"));
+        let built = script.arg(self.name).env("CARGO_TARGET_DIR", target_dir()).output().unwrap();
+        assert!(built.status.success(), "{}", stderr(&built));
+        String::from_utf8(built.stdout).unwrap().trim_end().to_owned()
+    }
 }
 
-/// Returns the path of the previous release's program, and builds it from the repository's history if necessary.
+/// Returns the path of the previous release's program.
 pub(crate) fn previous_program() -> &'static str {
     static PATH: OnceLock<String> = OnceLock::new();
-    PATH.get_or_init(|| {
-        let built = Command::new(compat_dir().join("released")).env("CARGO_TARGET_DIR", target_dir()).output().unwrap();
-        assert!(built.status.success(), "{}", stderr(&built));
-        let path = String::from_utf8(built.stdout).unwrap().trim_end().to_owned();
-        assert!(path.contains(PREVIOUS.name), "tests/compat/released must build {}, but built {path}", PREVIOUS.name);
-        path
-    })
+    PATH.get_or_init(|| PREVIOUS.program())
 }
 
 /// Runs a client subcommand of `program`, which is either a released binary or the current binary. Asserts that the

@@ -29,7 +29,7 @@ scripts_are_clean() {
     fi
     shellcheck --external-sources --source-path=SCRIPTDIR --check-sourced netem/netem tests/run
     shellcheck --external-sources --source-path=SCRIPTDIR \
-        .ci/run benches/{report/{run,python},rehearsal/run,screenshots} tests/compat/{released,rustdoc} tests/resp/{session.sh,suite} netem/test/{all,vocabulary,dry-runs,hosts,kernel,lab-kernel} \
+        .ci/run benches/{report/{run,python},rehearsal/run,screenshots} tests/compat/released tests/resp/{session.sh,suite} netem/test/{all,vocabulary,dry-runs,hosts,kernel,lab-kernel} \
         tests/containers/run deploy/{deb,check,install,install-archives,kubernetes/restart} deploy/debian/* netem/lab netem/test/fakes/* netem/test/uml/guest-{hello,links,cluster,lab,unit}
 }
 

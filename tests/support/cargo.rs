@@ -1,6 +1,6 @@
 //! Runs Cargo from a test.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 /// Returns the target directory that contains the running test binary.
@@ -10,7 +10,7 @@ pub(crate) fn target_dir() -> PathBuf {
 }
 
 /// Runs Cargo on the test's package. Panics if it fails.
-pub(crate) fn cargo(arguments: &[&str], environment: &[(&str, &Path)]) {
+pub(crate) fn cargo(arguments: &[&str]) {
     let mut cargo = Command::new(env!("CARGO"));
     // Build scripts depend on these variables, which Cargo and tests/run set for a test. If the nested Cargo inherited
     // them, it would compile the library again, and so would the next build.
@@ -21,6 +21,6 @@ pub(crate) fn cargo(arguments: &[&str], environment: &[(&str, &Path)]) {
         cargo.env_remove(name);
     }
     cargo.current_dir(env!("CARGO_MANIFEST_DIR")).env("CARGO_TARGET_DIR", target_dir());
-    let output = cargo.envs(environment.iter().copied()).args(arguments).output().unwrap();
+    let output = cargo.args(arguments).output().unwrap();
     assert!(output.status.success(), "cargo {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
 }

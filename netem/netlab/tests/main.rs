@@ -47,7 +47,7 @@ static PROGRAM: LazyLock<()> = LazyLock::new(|| {
     };
     let targets = ["--bin", "dynamomini", "--example", "quickstart"];
     let build = ["build", "--locked", "--quiet", "--workspace", "--all-features", "--profile", profile];
-    cargo::cargo(&[&build[..], &targets].concat(), &[]);
+    cargo::cargo(&[&build[..], &targets].concat());
 });
 
 /// Returns whether a lab can be created on this machine.

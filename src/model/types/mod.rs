@@ -50,11 +50,25 @@ impl Invalid {
 pub fn parse_duration(text: &str) -> Result<Duration, Invalid> {
     let is_whole_millis =
         |span: &Duration| span.subsec_nanos().is_multiple_of(1_000_000) && u64::try_from(span.as_millis()).is_ok();
-    // Zero needs a unit too, because a bare 0 often stands for "never".
-    let span = humantime::parse_duration(text).ok().filter(|span| text != "0" && is_whole_millis(span));
-    span.ok_or_else(|| {
+    sum_of_parts(text).filter(is_whole_millis).ok_or_else(|| {
         Invalid::new("duration", text, "use a number with a unit (ms, s, m, h, d or w), such as 30s or 7d")
     })
+}
+
+/// Adds up the parts of a duration, because humantime 2.4 panics if their sum is exactly 2^64 seconds.
+fn sum_of_parts(text: &str) -> Option<Duration> {
+    let mut sum = Duration::ZERO;
+    let mut rest = text;
+    loop {
+        // Zero needs a unit too, because a bare 0 often stands for "never".
+        let unit = rest.find(char::is_alphabetic)?;
+        let end = rest[unit..].find(|c: char| c.is_ascii_digit()).map_or(rest.len(), |length| unit + length);
+        sum = sum.checked_add(humantime::parse_duration(&rest[..end]).ok()?)?;
+        rest = &rest[end..];
+        if rest.is_empty() {
+            return Some(sum);
+        }
+    }
 }
 
 /// Deserializes a string by parsing it, without first copying it to a `String`.
@@ -530,7 +544,18 @@ mod tests {
         ] {
             assert_eq!(parse_duration(text).unwrap(), Duration::from_millis(millis), "{text}");
         }
-        for bad in ["30", "0", "s", "", "-1s", "30 ages", "500us", "99999999999w", "99999999999999999w"] {
+        for bad in [
+            "30",
+            "0",
+            "s",
+            "",
+            "-1s",
+            "30 ages",
+            "500us",
+            "99999999999w",
+            "99999999999999999w",
+            "18446744073709551615s1000ms",
+        ] {
             assert!(parse_duration(bad).is_err(), "{bad:?} was accepted");
         }
     }

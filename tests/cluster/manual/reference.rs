@@ -209,6 +209,10 @@ fn limit_tables() {
             ),
         ],
     );
+}
+
+#[test]
+fn tables_of_script_and_load_limits() {
     check_limits(
         "script-limits",
         &[
