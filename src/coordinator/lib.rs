@@ -12,7 +12,8 @@
 //! | a write from another site | `pass_on` | `fanout`; the sender runs `relay` |
 //!
 //! Rare requests are asynchronous functions: `scan`, `count`, `changes` for watches, `records` and `restore` for
-//! backups, and `direct_get` for clients that coordinate a read themselves.
+//! backups, and `direct_get` for clients that coordinate a read themselves. Scans and the `peer_read` before a write
+//! wait for their quorums in `gather`.
 
 mod acknowledged;
 mod call;
@@ -28,6 +29,7 @@ mod expiry;
 pub mod failover;
 mod fanout;
 mod forward;
+mod gather;
 pub mod get;
 mod hedge;
 mod inbox;

@@ -2,30 +2,24 @@
 //! version that affects the write: an earlier attempt of the same write, a later version that replaced that attempt, or
 //! a version that the client has seen.
 
-use std::time::Duration;
-
 use dynamomini_model::types::NodeId;
 use dynamomini_model::version::RequestId;
 use dynamomini_replica::Apply;
 use dynamomini_replica::locator::key_ref;
 use dynamomini_replica::stats::Stage;
 use dynamomini_wire::error::ServeError;
-use futures_util::StreamExt;
+use futures_util::FutureExt;
 use futures_util::future::join;
-use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout_at};
 
+use crate::dedup;
+use crate::gather::Gather;
 use crate::key_write::KeyWrite;
 use crate::put_context::PutContext;
-use crate::{dedup, has_quorums};
+use crate::quorum::GatherQuorum;
 
 /// The read may use at most `1 / TIME_DIVISOR` of the time left until the request's deadline.
 const TIME_DIVISOR: u32 = 3;
-/// After a quorum has responded, the read waits for the remaining owners (stragglers). The wait is `STRAGGLER_FACTOR`
-/// times the quorum's response time.
-const STRAGGLER_FACTOR: u32 = 3;
-/// The minimum wait for stragglers. The maximum is the hedge delay of reads.
-const STRAGGLER_GRACE: Duration = Duration::from_millis(5);
 
 /// Merges the other owners' records of the key into the local replica. Returns whether any owner reports that an
 /// earlier attempt of this write was stored and has since been overwritten.
@@ -57,22 +51,24 @@ pub(crate) async fn read_peers(write: &KeyWrite, request: Option<RequestId>) -> 
     let (view, is_local) = (shared.view(), needed.iter().all(|quorum| quorum.is_local()));
     let is_reachable_peer =
         |node: &NodeId| *node != shared.id && shared.peer(*node).is_connected() && !(is_local && view.is_remote(*node));
-    let requests = owners.all().into_iter().filter(is_reachable_peer).map(async |node| {
+    let call = |node: NodeId| {
         let record = shared.peers.fetch_record(node, key_ref(storage_key), options);
-        let was_replaced = async {
+        let was_replaced = async move {
             let Some(request) = request else { return Some(false) };
             dedup::was_replaced(&shared.peers, node, storage_key, request, options).await
         };
-        (node, join(record, was_replaced).await)
-    });
-    let mut responses: FuturesUnordered<_> = requests.collect();
+        join(record, was_replaced).boxed()
+    };
+    let quorum = GatherQuorum::new(needed, [owners.read, owners.other], [shared.id], Vec::new());
+    let mut gather = Gather::new(quorum, shared.timeouts.hedge, call);
+    // Any owner may hold an earlier attempt of this write. If a straggler does, the key temporarily has an extra sibling,
+    // which deduplication later removes by its request ID.
+    for node in owners.all().into_iter().filter(is_reachable_peer) {
+        gather.ask(node);
+    }
 
-    let mut responded = vec![shared.id];
     let mut is_replaced = false;
-    let mut wait_deadline = started + timeout;
-    // Do not wait long for slow owners. If one of them holds an earlier attempt of this write, the key temporarily has
-    // an extra sibling, which deduplication later removes by its request ID.
-    while let Ok(Some((node, (record, replaced_there)))) = timeout_at(wait_deadline, responses.next()).await {
+    while let Some((node, (record, replaced_there))) = gather.next(Some(started + timeout)).await {
         let failure = match record {
             Ok(Some(record)) => {
                 let apply = Apply::new(storage_key.clone(), record);
@@ -90,12 +86,9 @@ pub(crate) async fn read_peers(write: &KeyWrite, request: Option<RequestId>) -> 
 
         is_replaced |= replaced_there == Some(true);
         if failure.is_none() && replaced_there.is_some() {
-            responded.push(node);
-        }
-
-        if has_quorums(owners, needed, |owner| responded.contains(owner)) {
-            let grace = (started.elapsed() * STRAGGLER_FACTOR).max(STRAGGLER_GRACE);
-            wait_deadline = (started + timeout).min(Instant::now() + grace.min(shared.timeouts.hedge));
+            gather.quorum.tally.agree(node);
+        } else {
+            gather.quorum.tally.fail(node, failure.unwrap_or_default(), false);
         }
     }
 

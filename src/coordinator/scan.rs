@@ -42,7 +42,8 @@ use futures_util::{FutureExt, StreamExt, stream};
 use smallvec::SmallVec;
 use tokio::time::{Instant, timeout_at};
 
-use crate::quorum::ReplicaFailure;
+use crate::gather::Gather;
+use crate::quorum::{GatherQuorum, ReplicaFailure};
 use crate::scope::RequestScope;
 use crate::{Coordinator, get, keyspace, limits, policy, quorum, quorum_error, ring};
 
@@ -412,52 +413,57 @@ impl Scan<'_> {
         }
 
         let owners = self.ring.preference_list(partition);
-        let mut untried = self.untried_owners(partition, &pages, failed);
-        let mut failures: Vec<ReplicaFailure> = Vec::new();
+        let known = pages.iter().map(|(node, _)| *node);
+        let untried = self.untried_owners(partition, &pages, failed);
+        let quorum = GatherQuorum::new([self.needed; 2], [owners, &[]], known, untried);
+        let call = |node: NodeId| self.request_page(node, partition, after.clone()).boxed();
+        let mut gather = Gather::new(quorum, coordinator.timeouts.hedge, call);
         let mut unanswered = Vec::new();
         let mut may_retry = true;
 
         loop {
-            let mut chosen: Vec<NodeId> = pages.iter().map(|(node, _)| *node).collect();
-            if self.is_quorum(owners, &chosen) {
-                match self.merge_replicas(bucket, &pages).await {
-                    Ok(page) => return Ok(page),
-                    Err(failure) => {
-                        pages.retain(|(node, _)| *node != failure.node);
-                        failures.push(failure);
-                        continue;
-                    }
-                }
-            }
-
-            untried.retain(|node| {
-                let is_useful = self.needed.is_advanced_by(*node, owners, &chosen);
-                chosen.extend(is_useful.then_some(*node));
-                !is_useful
-            });
-            let next = chosen.split_off(pages.len());
-            if next.is_empty() {
-                // A scan sends many requests, so on a lossy link one of them may time out. If no other owner can take
-                // that owner's place, ask it once more.
-                let has_time = Instant::now() + coordinator.timeouts.replica <= self.scope.deadline;
-                unanswered.retain(|node| coordinator.peer(*node).is_connected());
-                if std::mem::take(&mut may_retry) && has_time && !unanswered.is_empty() {
-                    failures.retain(|failure| !unanswered.contains(&failure.node));
-                    untried.append(&mut unanswered);
-                    continue;
-                }
-                return Err(quorum_error(coordinator, Verb::Read, self.needed, chosen, &failures, false));
-            }
-
-            let responses = join_all(next.iter().map(|node| self.request_page(*node, partition, after.clone()))).await;
-            for (node, response) in next.into_iter().zip(responses) {
+            while let Some((node, response)) = gather.next(None).await {
                 match response {
-                    Ok(page) => pages.push((node, page)),
+                    Ok(page) => {
+                        gather.quorum.tally.agree(node);
+                        pages.push((node, page));
+                    }
                     Err(error) => {
                         unanswered.extend((error.maybe_executed && node != coordinator.id).then_some(node));
-                        failures.push(ReplicaFailure { node, reason: error.reason, maybe_applied: false });
+                        gather.quorum.tally.fail(node, error.reason, false);
                     }
                 }
+            }
+
+            let quorum = &mut gather.quorum;
+            if quorum.is_met() && pages.len() >= usize::from(self.needed.size()) {
+                let failure = match self.merge_replicas(bucket, &pages).await {
+                    Ok(page) => return Ok(page),
+                    Err(failure) => failure,
+                };
+                pages.retain(|(node, _)| *node != failure.node);
+                quorum.tally.forget(failure.node);
+                quorum.tally.fail(failure.node, failure.reason, false);
+                continue;
+            }
+
+            // A scan sends many requests, so on a lossy link one of them may time out. If no other owner can take that
+            // owner's place, ask it once more.
+            let has_time = Instant::now() + coordinator.timeouts.replica <= self.scope.deadline;
+            unanswered.retain(|node| coordinator.peer(*node).is_connected());
+            if !std::mem::take(&mut may_retry) || !has_time || unanswered.is_empty() {
+                let tally = &quorum.tally;
+                return Err(quorum_error(
+                    coordinator,
+                    Verb::Read,
+                    self.needed,
+                    tally.agreed(),
+                    tally.failures(),
+                    false,
+                ));
+            }
+            for node in unanswered.drain(..) {
+                quorum.try_again(node);
             }
         }
     }

@@ -5,10 +5,12 @@
 //! They know nothing of the network, time or records, and the operations of the coordinator drive them. This separation
 //! follows Riak's `riak_kv_put_core` and `riak_kv_get_core`.
 
+mod gather;
 mod get;
 mod put;
 mod tally;
 
+pub(crate) use gather::GatherQuorum;
 pub use get::{Candidates, GetQuorum, GetStep, Role};
 pub use put::{PutQuorum, PutStep, SendTo};
 pub use tally::{ReplicaFailure, Tally, Verdict};

@@ -78,6 +78,12 @@ impl Tally {
         self.resolve(node, State::Failed)
     }
 
+    /// Removes all records of a node, as if it had not been asked.
+    pub(crate) fn forget(&mut self, node: NodeId) {
+        self.entries.retain(|entry| entry.node != node);
+        self.failures.retain(|failure| failure.node != node);
+    }
+
     fn resolve(&mut self, node: NodeId, state: State) -> Option<NodeId> {
         let entry = self.entries.iter_mut().find(|entry| entry.node == node && entry.state == State::Waiting)?;
         entry.state = state;
