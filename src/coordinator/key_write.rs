@@ -49,7 +49,7 @@ impl KeyWrite {
     pub fn new(request: &Arc<PutContext>, index: usize, item: &PutItem) -> Result<Self, ServeError> {
         rpc::check_key(&item.key)?;
         rpc::check_value(item.value.as_ref().map_or(0, |value| value.len()))?;
-        // Earlier releases accepted reserved keys, which can therefore still be deleted.
+        // Stored data may contain reserved keys, so they can be deleted.
         if item.value.is_some() && !request.settings.view.is_atomic(&request.header.namespace) {
             dynamomini_wire::atomic::check_unreserved(&item.key)?;
         }

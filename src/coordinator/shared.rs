@@ -148,9 +148,13 @@ impl Shared {
         })
     }
 
+    pub(crate) fn interpreter(&self) -> Option<&dyn Interpreter> {
+        self.interpreter.get().map(|interpreter| &**interpreter)
+    }
+
     /// Checks whether an operation has a command that may run for a long time.
     pub(crate) fn has_script(&self, submission: &Submission) -> bool {
-        let Some(interpreter) = self.interpreter.get() else { return false };
+        let Some(interpreter) = self.interpreter() else { return false };
         submission.commands().any(|command| interpreter.is_expensive(&command.encoded))
     }
 

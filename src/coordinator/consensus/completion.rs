@@ -1,18 +1,15 @@
 //! Responds to the operations of a decided batch, and brings its proposal to the owners outside the majority.
 
-use bytes::Bytes;
 use dynamomini_model::types::NodeId;
-use dynamomini_model::version::{Ballot, RequestId, Siblings};
 use dynamomini_replica::{Apply, Minted};
-use dynamomini_wire::blob::Blob;
-use dynamomini_wire::consensus::Applied;
 use dynamomini_wire::error::ServeError;
 use tokio::sync::OwnedSemaphorePermit;
 use tracing::Span;
 
 use crate::call::Response;
-use crate::consensus::evaluate::Outcome;
-use crate::consensus::round::{Proposed, Round};
+use crate::consensus::delivery::Delivery;
+use crate::consensus::paxos::{Decision, Proposed};
+use crate::consensus::round::Round;
 use crate::fanout::{Fallbacks, Replication, ReplicationOptions};
 use crate::key_queue::Pending;
 use crate::machine::{Deferred, Event, Status, Step};
@@ -20,46 +17,10 @@ use crate::quorum::{PutQuorum, Verdict};
 use crate::shared::Shared;
 use crate::write_obstacle;
 
-/// The result that a majority has chosen for a batch.
-pub(super) struct Decision {
-    pub(super) outcomes: Vec<Outcome>,
-    /// The chosen record.
-    record: Option<Bytes>,
-    ballot: Ballot,
-    /// The request that wrote the chosen value.
-    origin: Option<RequestId>,
-}
-
-impl Decision {
-    /// Returns the decision for a record that was already chosen.
-    pub(super) fn unchanged(outcomes: Vec<Outcome>, record: Option<Bytes>, state: &Siblings) -> Self {
-        Self { outcomes, record, ballot: state.ballot(), origin: state.proposal().map(|proposal| proposal.origin()) }
-    }
-
-    pub(super) fn proposed(outcomes: Vec<Outcome>, proposed: &Proposed) -> Self {
-        Self { outcomes, record: Some(proposed.record.clone()), ballot: proposed.ballot, origin: proposed.origin }
-    }
-
-    /// Passes each operation its result. `acks` is the number of replicas that hold the record.
-    pub(super) fn respond(self, operations: Vec<Pending>, acks: &Result<u8, ServeError>) {
-        debug_assert_eq!(operations.len(), self.outcomes.len());
-        for (pending, outcome) in operations.into_iter().zip(self.outcomes) {
-            (pending.respond)(match (outcome, acks.clone()) {
-                (Outcome::Failed(error), _) | (_, Err(error)) => Err(error),
-                (Outcome::Read, Ok(_)) => Ok(Applied::Read(self.record.clone().map(Blob))),
-                (Outcome::Replied(reply), Ok(_)) => Ok(Applied::Replied(Blob(reply))),
-                (Outcome::Replies { replies, is_recorded }, Ok(_)) => Ok(Applied::Replies { replies, is_recorded }),
-                (Outcome::Written(request), Ok(acks)) => {
-                    Ok(Applied::Written { ballot: self.ballot, is_current: self.origin == Some(request), acks })
-                }
-            });
-        }
-    }
-}
-
 /// A chosen proposal that some owners have not stored yet.
 pub(super) struct Completion {
     proposed: Box<Proposed>,
+    delivery: Delivery,
     /// The operations whose responses wait for more than a majority.
     waiting: Option<Box<(Decision, Vec<Pending>)>>,
     phase: Phase,
@@ -79,7 +40,8 @@ impl Completion {
     /// backpressure.
     pub(super) fn new(
         round: &Round,
-        mut proposed: Box<Proposed>,
+        proposed: Box<Proposed>,
+        mut delivery: Delivery,
         decision: Decision,
         operations: Vec<Pending>,
         step: &Step<'_>,
@@ -87,7 +49,7 @@ impl Completion {
         let permit = step.shared.background_permit();
         let needs_more = round.needed != round.majority;
         if !needs_more {
-            proposed.urgency = None;
+            delivery.end_urgency();
         }
         let mut waiting = None;
         if needs_more || permit.is_none() {
@@ -95,12 +57,12 @@ impl Completion {
         } else {
             decision.respond(operations, &Ok(proposed.acks()));
         }
-        Self { proposed, waiting, phase: Phase::CountingVotes, is_overdue: false, _permit: permit }
+        Self { proposed, delivery, waiting, phase: Phase::CountingVotes, is_overdue: false, _permit: permit }
     }
 
     /// Checks whether the key's next batch must still wait for this node's own vote.
     pub(super) fn blocks_key(&self, step: &Step<'_>) -> bool {
-        !self.is_overdue && self.proposed.awaits_own_vote(step)
+        !self.is_overdue && self.proposed.awaits_own_vote(step.shared.id)
     }
 
     /// Waits for the remaining votes. Owners that still have not stored the proposal then receive it through ordinary
@@ -111,10 +73,13 @@ impl Completion {
         match (&mut self.phase, event) {
             (Phase::CountingVotes, event) => {
                 if let Some(Event::Response(node, response)) = event {
-                    self.proposed.count(&round.key, node, response, step);
+                    let context = round.context(step);
+                    let count = |node, vote| self.proposed.count(&context, node, vote);
+                    self.delivery.on_response(round, node, response, step, count);
                 }
                 let votes = &self.proposed.votes;
-                let is_enough = || round.needed != round.majority && round.verdict(votes, round.needed) == Verdict::Met;
+                let is_enough =
+                    || round.needed != round.majority && round.voters().verdict(votes, round.needed) == Verdict::Met;
                 if votes.is_waiting() && (self.blocks_key(step) || !is_enough()) {
                     return Status::Running;
                 }
@@ -127,7 +92,7 @@ impl Completion {
                     return self.replicate(round, true, step);
                 }
                 // Store the proposal locally first, because a hint holds no data and only points to the local record.
-                let apply = Apply::new(round.key.clone(), self.proposed.record.clone());
+                let apply = Apply::new(round.key.clone(), self.proposed.record().clone());
                 self.phase = Phase::StoringLocally(step.defer(async move |shared| shared.replica.apply(apply).await));
                 Status::Running
             }
@@ -145,7 +110,7 @@ impl Completion {
 
     /// Sends the proposal to the owners that have not accepted it. `is_holder` is whether this node has stored it.
     fn replicate(&mut self, round: &Round, is_holder: bool, step: &mut Step<'_>) -> Status {
-        let (shared, owners, Proposed { ballot, record, votes, .. }) = (step.shared, round.owners(), &*self.proposed);
+        let (shared, owners, Proposed { ballot, votes, .. }) = (step.shared, round.owners(), &*self.proposed);
         let holders: Vec<NodeId> = votes.agreed().chain(is_holder.then_some(shared.id)).collect();
         let (view, copies) = (round.view.clone(), round.sloppy.then_some(round.tree.copies));
         let fallbacks = Fallbacks { view, copies, partition: round.tree.partition, includes_self: false };
@@ -166,7 +131,7 @@ impl Completion {
         let quorum =
             PutQuorum::start(round.needed, [owners.read, owners.other], absent, obstacle, is_remote, reachable);
 
-        let minted = Minted { dot: ballot.dot(), may_replace: false, record: record.clone() };
+        let minted = Minted { dot: ballot.dot(), may_replace: false, record: self.proposed.record().clone() };
         let needs_other_sites = round.needed != round.majority;
         let options = ReplicationOptions { holders, needs_other_sites, ..ReplicationOptions::default() };
         let (sender, needed) = (step.sender(), round.needed[0]);

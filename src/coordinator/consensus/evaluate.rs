@@ -39,7 +39,7 @@ pub(super) struct Environment<'a> {
 
 /// The state of an operation before this evaluation. Only a new operation may change the key.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum History {
+pub(crate) enum History {
     New,
     Applied,
     /// An earlier attempt of these forwarded commands was applied, with these replies.
@@ -56,7 +56,7 @@ pub(super) enum History {
 
 /// The result of one operation. It is valid only once consensus has chosen the proposal that contains the operation.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Outcome {
+pub(crate) enum Outcome {
     /// Reads are ordered after all writes of their batch, so they return the chosen record.
     Read,
     Written(RequestId),

@@ -3,16 +3,20 @@
 //! An operation takes this path:
 //!
 //! 1. [`start`] puts the operation into the queue of its key, or [`forward`]s it to another owner.
-//! 2. The [`proposer`] takes the waiting operations of a key as a [`batch`].
-//! 3. [`evaluate`] applies the batch to the key's state, and a [`round`] asks a majority to accept the result.
+//! 2. The [`proposer`] takes the waiting operations of a key as a batch, and drives [`paxos`] for it.
+//! 3. [`evaluate`] applies the batch to the key's state, and a [`delivery`] brings the result to the voters.
 //! 4. The [`completion`] passes each result to the operation's callback, and waits for the remaining owners.
+//!
+//! [`paxos`], [`evaluate`] and the [`contention`] policy make the decisions, and perform no I/O. A [`round`] gives them
+//! the state of the cluster.
 
-mod batch;
 mod completion;
+mod contention;
+mod delivery;
 mod evaluate;
 mod forward;
 mod owners;
-mod promises;
+mod paxos;
 mod proposer;
 pub(crate) mod read;
 mod round;

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dynamomini_membership::members::peers::{CallOptions, PeerError, empty_response};
-use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::record;
 use dynamomini_model::types::NodeId;
 use dynamomini_model::version::Siblings;
@@ -24,6 +23,7 @@ use futures_util::FutureExt;
 use tokio::time::{Instant, timeout_at};
 
 use crate::call::{LocalCall, Push, Response};
+use crate::consensus::paxos::complete_header;
 use crate::coordinator::Coordinator;
 use crate::limits;
 use crate::machine::Step;
@@ -34,11 +34,6 @@ use crate::transfer_locks::TransferGuard;
 /// small.
 pub(super) fn is_separate(key: &[u8], bytes: usize) -> bool {
     bytes > limits::PROMISED_BYTES_MAX && record::internal_kind(key).is_none()
-}
-
-/// Returns the state of a header's record, if `other` has the values of that record.
-pub(super) fn complete(hash: &ClusterHash, key: &[u8], header: &[u8], other: &[u8]) -> Option<Siblings> {
-    record::decode(hash, key, &record::with_values_of(header, other)?).ok()
 }
 
 /// Votes on the prepare of another node.
@@ -98,7 +93,7 @@ impl Transfer {
         let _guard = self.lock(shared, shared.id).await?;
         // An earlier transfer may have brought the values. If the local record is unreadable, the holder supplies them.
         if let Ok(Some(local)) = shared.replica.read_known(self.key.clone()).await
-            && let Some(state) = complete(hash, &self.key.key, header, &local)
+            && let Some(state) = complete_header(hash, &self.key.key, header, &local)
         {
             return Ok(Some(state));
         }
@@ -110,7 +105,7 @@ impl Transfer {
         if let Err(error) = shared.replica.apply(Apply::new(self.key.clone(), found.clone())).await {
             tracing::debug!(%error, "failed to store the record of a promise; the next round will fetch it again");
         }
-        Ok(complete(hash, &self.key.key, header, &found))
+        Ok(complete_header(hash, &self.key.key, header, &found))
     }
 
     async fn send(&self, shared: &Shared, owner: NodeId, base: &Siblings) -> Result<Push, PeerError> {

@@ -5,38 +5,36 @@ use std::time::Duration;
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::{coverage, limits};
 use dynamomini_model::types::Condition;
-use dynamomini_model::version::{Ballot, RequestId};
+use dynamomini_model::version::{Ballot, RequestId, Siblings};
 use dynamomini_placement::view::ClusterView;
 use dynamomini_replica::voting::LocalRecord;
 use dynamomini_wire::blob;
 use dynamomini_wire::blob::Blob;
-use dynamomini_wire::consensus::{Attempt, AttemptInfo, Operation, ProposedReplies, Write};
+use dynamomini_wire::command::Interpreter;
+use dynamomini_wire::consensus::{Attempt, AttemptInfo, Operation, ProposedReplies, Submission, Write};
 use dynamomini_wire::error::ServeError;
 use tokio::time::Instant;
 
 use crate::consensus::evaluate::{History, Outcome};
-use crate::consensus::forward;
-use crate::consensus::promises::{Inquiry, Promises};
-use crate::consensus::round::Round;
+use crate::consensus::paxos::context::RoundContext;
+use crate::consensus::paxos::promises::{Inquiry, Promises};
 use crate::key_queue::{Key, Pending};
-use crate::machine::Step;
-use crate::shared::Shared;
 
 /// The size above which the replies of forwarded commands are not sent to the other owners. If the proposer fails
 /// before it responds, such commands end as uncertain.
 const SHARED_REPLIES_BYTES_MAX: usize = limits::LANE_FRAME_MAX / 4;
 
 /// The operations that are decided together.
-pub(super) struct RoundBatch {
-    pub(super) key: Key,
-    pub(super) operations: Vec<Pending>,
+pub(crate) struct RoundBatch {
+    pub(crate) key: Key,
+    pub(crate) operations: Vec<Pending>,
     /// Earlier proposals for this batch that some owner may have stored. Any of them may still be chosen, because
     /// another proposer can find it and propose it again.
     pub(super) undecided: Vec<Undecided>,
     /// The number of operations, counted from the start of the batch, that some owner may have stored as part of a
     /// proposal. These operations may have had an effect even if the proposal was not chosen: a read that bypasses
     /// consensus may have returned the proposed value, or the proposal may have replaced the siblings of a `put`.
-    pub(super) in_doubt: usize,
+    pub(crate) in_doubt: usize,
     /// The replies that the forwarded commands got in the proposals of their earlier attempts.
     replies: Vec<ProposedReplies>,
 }
@@ -50,17 +48,28 @@ pub(super) struct Undecided {
 }
 
 /// The record to which a batch is applied.
-pub(super) enum Base {
+pub(crate) enum Base {
     /// This node's record, which a fast round assumes to be current.
     Local(LocalRecord),
     /// The record that phase 1 returned.
     Promised(Box<Promises>),
     /// No record, because the only copy is corrupt. The error applies unless the batch overwrites the key.
-    Lost(Ballot, ServeError),
+    Lost(ServeError),
+}
+
+impl Base {
+    /// Returns the decoded record, unless it is lost.
+    pub(crate) fn state(&self) -> Option<&Siblings> {
+        match self {
+            Self::Local(local) => Some(&local.state),
+            Self::Promised(promises) => Some(&promises.base),
+            Self::Lost(_) => None,
+        }
+    }
 }
 
 impl RoundBatch {
-    pub(super) fn new(key: Key, operations: Vec<Pending>) -> Self {
+    pub(crate) fn new(key: Key, operations: Vec<Pending>) -> Self {
         Self { key, operations, undecided: Vec::new(), in_doubt: 0, replies: Vec::new() }
     }
 
@@ -81,13 +90,13 @@ impl RoundBatch {
         self.operations.iter().any(|pending| pending.submission.is_repeated())
     }
 
-    /// Checks whether the operations are from the key's [leader](super::Submitter::Leader).
-    pub(super) fn is_from_leader(&self) -> bool {
+    /// Checks whether the operations are from the key's [leader](crate::consensus::Submitter::Leader).
+    pub(crate) fn is_from_leader(&self) -> bool {
         self.operations.iter().all(|pending| pending.is_from_leader)
     }
 
     /// Checks that the namespace still accepts the operations. An atomic namespace accepts only those of a leader.
-    pub(super) fn check_namespace(&self, view: &ClusterView) -> Result<(), ServeError> {
+    pub(crate) fn check_namespace(&self, view: &ClusterView) -> Result<(), ServeError> {
         if !self.is_from_leader() && view.is_atomic(&self.key.namespace) {
             return Err(ServeError::Unavailable(format!("namespace {} has become atomic", self.key.namespace).into()));
         }
@@ -95,17 +104,17 @@ impl RoundBatch {
     }
 
     /// Checks whether the batch starts by replacing the value, so that it does not depend on the old one.
-    pub(super) fn is_overwrite(&self) -> bool {
+    pub(crate) fn is_overwrite(&self) -> bool {
         matches!(self.operations[0].operation(), Operation::Write(Write { condition: None, .. }))
     }
 
     /// Checks whether an outcome may depend on the contents or the size of the key's current value.
-    pub(super) fn needs_value(&self, shared: &Shared) -> bool {
+    pub(crate) fn needs_value(&self, interpreter: Option<&dyn Interpreter>) -> bool {
         self.operations.iter().any(|pending| match pending.operation() {
             Operation::Read => true,
             // A write that replaces a value is checked against the quota with the size of that value.
             Operation::Write(write) => write.value.is_some() && write.condition != Some(Condition::IfAbsent),
-            Operation::Command(_) => shared.interpreter.get().is_none_or(|interpreter| {
+            Operation::Command(_) => interpreter.is_none_or(|interpreter| {
                 pending.submission.commands().any(|command| interpreter.needs_value(&command.encoded))
             }),
         })
@@ -153,11 +162,22 @@ impl RoundBatch {
         blob::decode(&chosen.encoded.0).ok()
     }
 
+    /// Returns the operations to apply to `base`, each with its history.
+    pub(crate) fn histories(
+        &self,
+        context: &RoundContext<'_>,
+        base: &Base,
+    ) -> impl Iterator<Item = (&Submission, History)> {
+        let operations = self.operations.iter().enumerate();
+        operations.map(move |(index, pending)| (&pending.submission, self.history(index, context, base)))
+    }
+
     /// Returns the state of an operation before it is applied to `base`.
     ///
     /// An operation is only applied to a base that was read before the operation's deadline. It therefore cannot take
     /// effect after a write that was sent later than that deadline, however long this node is paused.
-    pub(super) fn history(&self, index: usize, round: &Round, base: &Base, now: Instant) -> History {
+    fn history(&self, index: usize, context: &RoundContext<'_>, base: &Base) -> History {
+        let now = context.now;
         let pending = &self.operations[index];
         let mut is_abandoned = pending.deadline <= now;
         if let Base::Promised(promises) = base {
@@ -176,7 +196,7 @@ impl RoundBatch {
             }
             // The first attempt of a command can only have been applied by a later one, which is checked below.
             let may_be_duplicate = id.is_some() && (!pending.is_command() || pending.submission.is_repeated());
-            if may_be_duplicate && !promises.history_covers(round, pending.age(now)) {
+            if may_be_duplicate && !promises.history_covers(context, pending.age(now)) {
                 // A first attempt must not be applied either, because its retry may have overtaken it. But its sender
                 // knows whether it has sent a retry, so the error only needs to describe this attempt.
                 let is_first = matches!(pending.operation(), Operation::Write(Write { retry: false, .. }))
@@ -185,7 +205,7 @@ impl RoundBatch {
                 return if is_first { History::Abandoned { was_proposed: false } } else { History::Unknown };
             }
             let age = pending.attempt_age(now);
-            let is_superseded = pending.attempt().is_some_and(|attempt| !promises.is_latest(round, attempt, age));
+            let is_superseded = pending.attempt().is_some_and(|attempt| !promises.is_latest(context, attempt, age));
             coverage::reached_if(is_superseded, Branch::AttemptSuperseded);
             is_abandoned |= is_superseded;
         }
@@ -207,17 +227,9 @@ impl RoundBatch {
         (!info.attempts.is_empty()).then(|| Box::new(info))
     }
 
-    /// Forwards the operations that need not run on this node.
-    pub(super) fn forward(&mut self, step: &mut Step<'_>) {
-        debug_assert_eq!(self.in_doubt, 0, "an operation stays with the proposer that may have applied it");
-        for pending in self.operations.extract_if(.., |pending| pending.may_be_forwarded()) {
-            forward::start(self.key.clone(), pending, step);
-        }
-    }
-
     /// Fails all operations. An operation that was part of a proposal may still be applied later, so its error says
     /// that the outcome is unknown. The errors of all remaining operations say that nothing was applied.
-    pub(super) fn fail(&mut self, error: &ServeError) {
+    pub(crate) fn fail(&mut self, error: &ServeError) {
         for (index, pending) in self.operations.drain(..).enumerate() {
             let may_be_applied = index < self.in_doubt && *pending.operation() != Operation::Read;
             (pending.respond)(Err(match error.clone() {
