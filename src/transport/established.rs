@@ -78,7 +78,10 @@ impl Authenticator {
         let Established { quic, peer, .. } = established;
         let Some(node) = self.other_node(peer) else { return Ok(()) };
         if peer.protocol() > SHARED_PROTOCOL {
-            self.releases.set(node, Release::Unknown);
+            // The command line may use the certificate of a node, but never opens a duplex connection.
+            if peer.is_duplex() {
+                self.releases.set(node, Release::Unknown);
+            }
             return Ok(());
         }
         if !can_send_requests(quic, peer) {
