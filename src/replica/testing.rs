@@ -1,4 +1,4 @@
-//! A replica without a write loop or a storage engine, for the tests of this crate and of garbage collection.
+//! A replica without a write loop or a storage engine, for the tests of this crate, of garbage collection and of consensus.
 
 #![allow(clippy::unwrap_used, reason = "only tests use this module")]
 
@@ -8,23 +8,25 @@ use bytes::Bytes;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::record;
 use dynamomini_model::types::{Bucket, ClusterName, Copies, Epoch, NodeId, PartitionId};
-use dynamomini_model::version::{Clock, Context, RequestId, Siblings};
+use dynamomini_model::version::{Ballot, Clock, Context, RequestId, Siblings};
 use dynamomini_placement::catalog::Catalog;
 use dynamomini_storage::{MemoryPressure, MemoryState, Mutation, StorageKey, StoredValue};
+use dynamomini_wire::consensus::Vote;
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::sync::TreeId;
 use tokio::sync::oneshot;
 
-use crate::acceptor::Acceptor;
+use crate::acceptor::{Acceptor, BatchResult, KeyLists};
 use crate::batch::{BatchPlan, OpOutcome, PlanContext, PlannedChange, PlannedMint, plan};
 use crate::dedup::SharedDedupTable;
 use crate::floor::DotFloor;
 use crate::garbage::Garbage;
-use crate::op::{Apply, Merged, Mint, MintReply, Minted, Op, OverwriteCutoff, Purge};
+use crate::op::{Apply, Merged, Mint, MintReply, Minted, Op, OverwriteCutoff, PrepareVote, Proposal, Purge};
 use crate::send_times::SendTimes;
 use crate::shards::Shards;
 use crate::stored::{HeaderOnlyRecords, PreviousRecord, decode, storage_keys};
 use crate::system_changes::SystemState;
+use crate::voting::LocalRecord;
 use crate::{hint_record, system};
 
 /// The tree that contains all keys.
@@ -34,7 +36,8 @@ pub const TREE: TreeId = TreeId { partition: PartitionId(17), copies: Copies::se
 pub struct TestReplica {
     pub hash: ClusterHash,
     pub(crate) node: NodeId,
-    pub(crate) epoch: Epoch,
+    pub epoch: Epoch,
+    pub acceptor: Acceptor,
     pub(crate) clock: Clock,
     pub stored: BTreeMap<StorageKey, Bytes>,
     /// The header length of each record, if batches are planned from headers.
@@ -80,10 +83,13 @@ impl TestReplica {
         let clock = Clock::new(1_000);
         let sequence = node * 1_000;
         let stored = BTreeMap::new();
+        let acceptor = Acceptor::new(0, Shards::new(1));
+        acceptor.load(Ballot::NONE, KeyLists::default(), Epoch(1));
         Self {
             hash,
             node: NodeId(node),
             epoch: Epoch(1),
+            acceptor,
             clock,
             stored,
             headers: None,
@@ -148,7 +154,7 @@ impl TestReplica {
             floor: &mut self.floor,
             dedup: &self.dedup,
             catalog: &self.catalog,
-            acceptor: &Acceptor::new(0, Shards::new(1)),
+            acceptor: &self.acceptor,
         };
         let plan = plan(ops, storage_keys, stored, &mut context);
         if plan.needs_full_records.is_empty() {
@@ -158,7 +164,8 @@ impl TestReplica {
         self.plan(ops, &[full_records, &plan.needs_full_records].concat())
     }
 
-    pub fn run(&mut self, ops: &[Op]) -> Vec<Result<Option<Minted>, ServeError>> {
+    /// Plans and stores a batch.
+    fn commit(&mut self, ops: &[Op]) -> BatchPlan {
         let mut plan = self.plan(ops, &[]);
         let before = self.digests();
         for changed in
@@ -193,6 +200,12 @@ impl TestReplica {
         if self.deduplicates {
             self.dedup.lock().commit(update.dedup);
         }
+        self.acceptor.end_batch(0, BatchResult::Stored);
+        plan
+    }
+
+    pub fn run(&mut self, ops: &[Op]) -> Vec<Result<Option<Minted>, ServeError>> {
+        let mut plan = self.commit(ops);
         let outcomes = std::mem::take(&mut plan.outcomes);
         ops.iter()
             .zip(outcomes)
@@ -256,6 +269,41 @@ impl TestReplica {
             unsynced: false,
         };
         self.run(&[Op::Apply(vec![apply], oneshot::channel().0)]).pop().unwrap().map(drop)
+    }
+
+    /// Votes on a prepare.
+    pub fn prepare(&mut self, storage_key: &StorageKey, ballot: Ballot) -> PrepareVote {
+        match self.commit(&[Op::Prepare(storage_key.clone(), ballot, oneshot::channel().0)]).outcomes.pop() {
+            Some(OpOutcome::Prepared(vote)) => vote.unwrap(),
+            _ => unreachable!("every prepare gets a vote"),
+        }
+    }
+
+    /// Votes on a proposal.
+    pub fn vote(&mut self, proposal: Proposal) -> Vote {
+        match self.commit(&[Op::Accept(vec![proposal], oneshot::channel().0)]).outcomes.pop() {
+            Some(OpOutcome::Voted(mut votes)) => votes.remove(0).unwrap(),
+            _ => unreachable!("every proposal gets a vote"),
+        }
+    }
+
+    /// Ensures that the ballot ceiling is at least `ballot`.
+    pub fn raise_ceiling(&self, ballot: Ballot) {
+        if let Some(ceiling) = self.acceptor.ceiling_for(ballot, self.epoch) {
+            self.acceptor.ceiling_stored(ceiling, self.epoch);
+        }
+    }
+
+    /// Reads a record for a proposal.
+    pub fn read_base(&self, storage_key: &StorageKey) -> LocalRecord {
+        let ticket = self.acceptor.ticket(storage_key);
+        let state = self.try_state(storage_key).unwrap_or_default();
+        LocalRecord { ticket, bytes: self.stored.get(storage_key).cloned(), state }
+    }
+
+    /// Checks whether the deduplication table has a request.
+    pub fn remembers(&self, storage_key: &StorageKey, request: RequestId) -> bool {
+        self.dedup.lock().was_replaced(&self.hash, storage_key, request)
     }
 
     /// Returns the decoded record, if there is one.

@@ -373,7 +373,7 @@ impl Evaluator<'_> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use dynamomini_placement::quorum::SiteMajorities;
     use dynamomini_wire::command::Expiry;
     use dynamomini_wire::consensus::{Attempt, Forwarded};
@@ -407,7 +407,7 @@ mod tests {
     }
 
     /// A test interpreter that appends the command's bytes to the value and replies with the new value.
-    struct Append;
+    pub(crate) struct Append;
 
     impl Interpreter for Append {
         fn interpret(&self, inputs: Inputs<'_>) -> Effect {
@@ -433,7 +433,7 @@ mod tests {
         Operation::Command(KeyCommand { encoded: Blob::copy(b"+"), watch: None })
     }
 
-    fn submission(operation: Operation) -> Submission {
+    pub(crate) fn submission(operation: Operation) -> Submission {
         let (namespace, key, sites) = ("default".parse().unwrap(), Blob::copy(b"key"), SiteMajorities::None);
         Submission {
             namespace,

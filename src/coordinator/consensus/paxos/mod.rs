@@ -18,6 +18,8 @@ mod context;
 mod decision;
 mod promises;
 mod proposed;
+#[cfg(test)]
+mod tests;
 
 pub(super) use batch::{Base, RoundBatch};
 use bytes::Bytes;
