@@ -19,7 +19,7 @@ use crate::hedge::RequestShape;
 use crate::metrics::OperationKind;
 use crate::order::{NodeOrder, Targets};
 use crate::race::SentItems;
-use crate::{CausalContext, Client, ClientError, Found, GetOptions, Unreachable, Written, limits, resolve};
+use crate::{CausalContext, Client, ClientError, Found, GetOptions, Unreachable, Written, limits};
 
 /// Maximum number of concurrent requests for one batch.
 pub(super) const CONCURRENT_REQUESTS_MAX: usize = 16;
@@ -359,8 +359,7 @@ impl Client {
                     match outcome {
                         Err(ClientError::Rejected(ServeError::Limit(_))) if can_split => remaining.push(index),
                         outcome => {
-                            let resolve = |found| resolve::apply(self.resolver.as_deref(), &keys[index], found);
-                            outcomes.insert(index, outcome.map(resolve));
+                            outcomes.insert(index, outcome);
                         }
                     }
                 }

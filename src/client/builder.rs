@@ -264,13 +264,7 @@ impl ClientBuilder {
             cluster,
         };
 
-        let client = Client {
-            inner: Arc::new(inner),
-            namespace,
-            resolver: None,
-            has_sloppy_reads: false,
-            waits_for_owners: false,
-        };
+        let client = Client { inner: Arc::new(inner), namespace, has_sloppy_reads: false, waits_for_owners: false };
         client.refresh().await?;
         scope.spawn("client/watch", members::poll_view(routes.clone(), scope.clone()));
         if let Some(files) = tls_files {

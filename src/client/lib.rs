@@ -91,7 +91,6 @@ mod metrics;
 mod order;
 mod race;
 mod renewal;
-mod resolve;
 mod route;
 mod runtime;
 mod scan;
@@ -127,7 +126,6 @@ pub use hedge::Hedging;
 pub use members::{MemberEvent, MemberEvents};
 pub use merge::{Merge, OrMap, UpdateId};
 pub use metrics::{ClientMetrics, OperationMetrics};
-pub use resolve::{KeepAll, LastWriteWins, Resolve, UnionOfSets};
 pub use scan::{Scan, ScanOptions};
 pub use session::{Session, SessionToken};
 pub use set::{BatchSet, SetOptions};
@@ -154,7 +152,6 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Client {
     inner: Arc<Inner>,
     namespace: Namespace,
-    resolver: Option<Arc<dyn Resolve>>,
     has_sloppy_reads: bool,
     /// Whether a request waits until its timeout for owners that are down.
     waits_for_owners: bool,
@@ -227,30 +224,6 @@ impl Client {
     #[must_use]
     pub fn in_namespace(&self, namespace: Namespace) -> Self {
         Self { namespace, ..self.clone() }
-    }
-
-    /// Returns a clone of this client that passes siblings through `resolver` on every read. If the resolver
-    /// [merges](Resolve::merges), the clone has [sloppy reads](Self::with_sloppy_reads).
-    ///
-    /// ```no_run
-    /// # async fn example(client: dynamomini::client::Client) -> Result<(), Box<dyn std::error::Error>> {
-    /// use dynamomini::client::{PutOptions, UnionOfSets};
-    ///
-    /// // A cart is a set with one item per line. Concurrent versions are merged by union.
-    /// let sets = UnionOfSets::default();
-    /// let carts = client.with_resolver(sets);
-    ///
-    /// let found = carts.get("cart:7").await?;
-    /// let mut cart = found.value()?.map(|cart| sets.members(&cart)).unwrap_or_default();
-    /// cart.insert("milk".into());
-    /// // Replaces the versions that were read. Concurrent writes remain as siblings.
-    /// carts.put("cart:7", sets.value(&cart), PutOptions::after(&found.context)).await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    #[must_use]
-    pub fn with_resolver(&self, resolver: impl Resolve) -> Self {
-        Self { has_sloppy_reads: resolver.merges(), resolver: Some(Arc::new(resolver)), ..self.clone() }
     }
 
     /// Returns a clone of this client for code that merges siblings and writes them back with [`Self::put`].
@@ -326,8 +299,7 @@ impl Client {
     pub async fn get_with(&self, key: impl Into<Bytes>, options: GetOptions) -> Result<Found, ClientError> {
         let key = key.into();
         rpc::check_key(&key)?;
-        let found = self.read(&key, self.gets(&options), self.deadline(options.timeout)).await?;
-        Ok(resolve::apply(self.resolver.as_deref(), &key, found))
+        self.read(&key, self.gets(&options), self.deadline(options.timeout)).await
     }
 
     /// Combines the options of a read with the settings of this handle.

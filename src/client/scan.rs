@@ -15,7 +15,7 @@ use futures_util::stream::Stream;
 use tokio_util::sync::ReusableBoxFuture;
 
 use crate::call::unexpected;
-use crate::{Client, ClientError, Found, resolve};
+use crate::{Client, ClientError, Found};
 
 /// Options for a scan. Unset options default to the settings of the client or the namespace.
 #[derive(Debug, Clone, Default)]
@@ -147,8 +147,7 @@ impl Scan {
         self.started = true;
         self.cursor = reply.next;
         for (key, found) in reply.items {
-            let found = resolve::apply(self.client.resolver.as_deref(), &key, found.into());
-            self.buffer.push_back((key.0, found));
+            self.buffer.push_back((key.0, found.into()));
         }
     }
 }

@@ -7,7 +7,6 @@ mod reread;
 mod token;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use dynamomini_model::version::Context;
@@ -16,9 +15,7 @@ use tokio::time::Instant;
 
 use crate::session::reread::Reread;
 pub use crate::session::token::SessionToken;
-use crate::{
-    CausalContext, Client, ClientError, Found, GetOptions, PutOptions, Resolve, SetOptions, Written, limits, resolve,
-};
+use crate::{CausalContext, Client, ClientError, Found, GetOptions, PutOptions, SetOptions, Written, limits};
 
 /// A causally ordered sequence of reads and writes by one user or task. Created by [`Client::session`].
 ///
@@ -31,10 +28,7 @@ use crate::{
 /// considered lost. The session then continues from the value that the owners have.
 #[derive(Debug)]
 pub struct Session {
-    /// A clone of the client with its resolver removed. The session applies `resolver` itself, because siblings must be
-    /// resolved only after the responses of several replicas have been merged.
     client: Client,
-    resolver: Option<Arc<dyn Resolve>>,
     state: Mutex<SessionState>,
 }
 
@@ -58,8 +52,7 @@ struct KeyState {
 
 impl Session {
     pub(crate) fn new(client: Client) -> Self {
-        let resolver = client.resolver.clone();
-        Self { client: Client { resolver: None, ..client }, resolver, state: Mutex::default() }
+        Self { client, state: Mutex::default() }
     }
 
     /// Reads a key like [`Client::get`], but never returns a state older than the session has seen.
@@ -97,7 +90,7 @@ impl Session {
         };
 
         self.lock().record_read(&key, &found);
-        Ok(resolve::apply(self.resolver.as_deref(), &key, found))
+        Ok(found)
     }
 
     /// Overwrites a key like [`Client::set`], also replacing all versions that the session has seen.

@@ -52,6 +52,8 @@ pub struct Typed<C: Codec> {
     resolver: Option<Arc<Resolver<C::Value>>>,
     /// [`Merge::finish_update`], if the handle is mergeable.
     finish_update: Option<fn(&mut C::Value, UpdateId)>,
+    /// Whether a conditional update ignores all siblings but the newest, as a Redis command does.
+    sees_newest_only: bool,
 }
 
 impl<C: Codec> Clone for Typed<C> {
@@ -61,6 +63,7 @@ impl<C: Codec> Clone for Typed<C> {
             codec: self.codec.clone(),
             resolver: self.resolver.clone(),
             finish_update: self.finish_update,
+            sees_newest_only: self.sees_newest_only,
         }
     }
 }
@@ -94,7 +97,13 @@ impl Client {
 
     /// Returns a handle for values that `codec` converts.
     pub fn typed<C: Codec>(&self, codec: C) -> Typed<C> {
-        Typed { client: self.clone(), codec: Arc::new(codec), resolver: None, finish_update: None }
+        Typed {
+            client: self.clone(),
+            codec: Arc::new(codec),
+            resolver: None,
+            finish_update: None,
+            sees_newest_only: false,
+        }
     }
 }
 
@@ -119,10 +128,9 @@ impl<C: Codec> Typed<C> {
         Self { finish_update: Some(C::Value::finish_update), ..self.with_resolver(merge_all) }
     }
 
-    /// Makes this handle merge siblings with a closure, which takes the place of any [resolver of the
-    /// client](Client::with_resolver). The closure gets two or more values. Its result must not depend on their order,
-    /// or on whether a value occurs twice. If it fails, so does the call, with [`TypedError::Resolve`]. Like a
-    /// [mergeable](Self::mergeable) handle, this one reads what it can reach if it has no majority of a key's owners.
+    /// Makes this handle merge siblings with a closure. The closure gets two or more values. Its result must not depend on
+    /// their order, or on whether a value occurs twice. If it fails, so does the call, with [`TypedError::Resolve`].
+    /// Like a [mergeable](Self::mergeable) handle, this one reads what it can reach if it has no majority of a key's owners.
     ///
     /// ```no_run
     /// # async fn example(client: dynamomini::client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -136,7 +144,6 @@ impl<C: Codec> Typed<C> {
         mut self,
         resolver: impl Fn(Vec<C::Value>) -> Result<C::Value, BoxError> + Send + Sync + 'static,
     ) -> Self {
-        self.client.resolver = None;
         self.client.has_sloppy_reads = true;
         self.resolver = Some(Arc::new(resolver));
         self

@@ -144,7 +144,7 @@ impl From<KeyRead> for Found {
 }
 
 /// The error returned when a single value was requested but concurrent writes left several. Inspect the
-/// [siblings](Found::siblings), or use a [resolver](crate::Client::with_resolver) to merge them.
+/// [siblings](Found::siblings), or use a [resolver](crate::Typed::with_resolver) to merge them.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the key has {values} concurrent values; overwrite it, or read it with a resolver")]
 #[non_exhaustive]

@@ -35,7 +35,7 @@ use crate::call::unexpected;
 use crate::error::Unreachable;
 use crate::route::encode;
 use crate::target::Target;
-use crate::{CausalContext, Client, ClientError, Found, limits, resolve};
+use crate::{CausalContext, Client, ClientError, Found, limits};
 
 const LOG_TARGET: &str = "dynamomini::client::watch";
 
@@ -437,7 +437,6 @@ impl Watch {
                 for (key, found) in reply.items {
                     let found = Found::from(found);
                     if self.recent.record_if_new(&key.0, &found) {
-                        let found = resolve::apply(self.poller.client.resolver.as_deref(), &key, found);
                         self.ready.push_back(QueueEntry::Change(key.0, Box::new(found)));
                     }
                 }

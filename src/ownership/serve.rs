@@ -23,9 +23,8 @@ impl Rebalancer {
         Box::pin(async move {
             Ok(match request {
                 LayoutRequest::Show => LayoutReply::Show(Box::new(self.show())),
-                LayoutRequest::Announce(layout) => {
-                    self.adopt(Some(*layout), None).await?;
-                    LayoutReply::Report(self.report())
+                LayoutRequest::Announce => {
+                    return Err(ServeError::Invalid("this request is no longer supported".to_owned()));
                 }
                 LayoutRequest::Enforce(version) => LayoutReply::Report(self.enforce(version).await?),
                 LayoutRequest::Sync(update) => {

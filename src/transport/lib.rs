@@ -108,7 +108,7 @@ pub use self::{
     reply::Responder,
     serve::{Handler, Incoming},
     settings::EndpointKeys,
-    tls::{FIRST_PROTOCOL, PemFile, newest_protocol},
+    tls::{PemFile, newest_protocol},
 };
 
 #[cfg(test)]

@@ -237,13 +237,13 @@ impl Link {
         connection.request_bytes(deadline.saturating_duration_since(Instant::now()), body).await
     }
 
-    /// Like [`Link::request_with_protocol`], but on a bulk stream, which has lower priority than other requests.
+    /// Like [`Link::request_bytes`], but on a bulk stream, which has lower priority than other requests.
     ///
     /// # Errors
     /// See [`Link::request`].
-    pub async fn request_in_bulk(&self, protocol: u8, timeout: Duration, body: Bytes) -> Result<Bytes, NetError> {
+    pub async fn request_in_bulk(&self, timeout: Duration, body: Bytes) -> Result<Bytes, NetError> {
         let deadline = Instant::now() + timeout.min(limits::DEADLINE_MAX);
-        let connection = self.connection_with_protocol(protocol, deadline).await?;
+        let connection = self.connection(deadline).await?;
         connection.request_in_bulk(deadline.saturating_duration_since(Instant::now()), body).await
     }
 

@@ -33,8 +33,6 @@ pub const ALPN: &[&[u8]] = &[b"dynamomini/6", b"dynamomini/5"];
 /// The duplex protocol versions, newest first, in which both sides send requests on one connection. Only links between
 /// nodes propose them, and servers prefer them.
 pub(crate) const DUPLEX: &[&[u8]] = &[b"dynamomini-duplex/6", b"dynamomini-duplex/5"];
-/// The first protocol version, which every build supports.
-pub const FIRST_PROTOCOL: u8 = 1;
 
 /// The suffix of the TLS server name. To connect to a specific node, a client passes `NAME.node` to TLS as the server
 /// name. The suffix is needed because a node name may consist of digits only, which is not a valid host name.
@@ -401,7 +399,7 @@ pub fn newest_protocol() -> u8 {
 
 fn protocol_number(name: &[u8]) -> u8 {
     let number = name.rsplit(|byte| *byte == b'/').next().and_then(|number| std::str::from_utf8(number).ok());
-    number.and_then(|number| number.parse().ok()).unwrap_or(FIRST_PROTOCOL)
+    number.and_then(|number| number.parse().ok()).unwrap_or_default()
 }
 
 /// Returns the TLS server name that encodes the expected peer.

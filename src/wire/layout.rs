@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 pub enum LayoutRequest {
     /// Any caller: return the node's layout, and the conditions that the ownership change in progress is waiting for.
     Show,
-    /// Nodes only: announce a decided layout to a node whose release predates the catalog. The reply is a `Report`.
-    Announce(Box<Layout>),
+    /// Retired. The variant only keeps its position.
+    Announce,
     /// Nodes only: start rejecting requests from coordinators whose layout is older than this version. Reply with a
     /// report once all work that began under an older layout has finished.
     Enforce(u64),

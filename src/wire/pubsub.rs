@@ -148,9 +148,6 @@ pub enum PubsubRequest {
         cursor: Cursor,
         /// The number of receivers of each message in the previous batch.
         receivers: Vec<u64>,
-        /// Ignored.
-        #[serde(skip)]
-        wants_items: bool,
     },
     /// Stop following the log. The node then no longer waits for the caller to acknowledge messages.
     Unfollow,
@@ -192,7 +189,7 @@ mod tests {
     #[test]
     fn encoding_is_stable() {
         let cursor = Cursor::At { log: 7, sequence: 300 };
-        assert_eq!(hex(&PubsubRequest::Poll { cursor, receivers: vec![2], wants_items: false }), "000207ac020102");
+        assert_eq!(hex(&PubsubRequest::Poll { cursor, receivers: vec![2] }), "000207ac020102");
         let query = SubscriptionQuery::Named(ChannelKind::Shard, vec![Blob::copy(b"c")]);
         assert_eq!(hex(&PubsubRequest::Query(query)), "020101010163");
         let message = Message { kind: ChannelKind::Plain, channel: Blob::copy(b"c"), payload: Blob::copy(b"p") };

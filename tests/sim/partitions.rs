@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use dynamomini::client::{Client, ErrorKind, GetOptions, LastWriteWins, OrMap, PutOptions, SetOptions};
+use dynamomini::client::{Client, ErrorKind, GetOptions, OrMap, PutOptions, SetOptions};
 use dynamomini::types::{Consistency, Namespace};
 use dynamomini_common::limits;
 use tokio::time::{Instant, sleep};
@@ -85,7 +85,6 @@ fn reads_and_overwrites_fail_quickly_without_a_majority() {
             for client in &cut_off {
                 let started = Instant::now();
                 assert_eq!(client.get(key.clone()).await.unwrap_err().kind(), ErrorKind::Quorum);
-                client.with_resolver(LastWriteWins).get(key.clone()).await.unwrap_err();
                 client.set(key.clone(), "lost").await.unwrap_err();
                 client.remove(key.clone()).await.unwrap_err();
                 assert!(started.elapsed() < QUICKLY, "{key}: the errors took {:?}", started.elapsed());

@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes};
 use dynamomini_common::env::Env;
 use dynamomini_transport::{
-    BindConfig, Connection, Endpoint, EndpointKeys, Expect, FIRST_PROTOCOL, Handler, Incoming, Link, LinkSettings,
-    PemFile, Socket, TlsMaterial, TransportSettings,
+    BindConfig, Connection, Endpoint, EndpointKeys, Expect, Handler, Incoming, Link, LinkSettings, PemFile, Socket,
+    TlsMaterial, TransportSettings,
 };
 use futures_util::future::join_all;
 
@@ -130,12 +130,12 @@ async fn abandon_large_request(simulation: Simulation) -> (String, u64) {
     let addresses = vec![server.address.to_string()];
     let link = Link::new(&client.endpoint, expect, addresses, LinkSettings::default(), &client.env);
     let (second, large) = (Duration::from_secs(1), Bytes::from(vec![7; 500_000]));
-    assert_eq!(link.request_in_bulk(FIRST_PROTOCOL, second, large.clone()).await.unwrap(), large);
+    assert_eq!(link.request_in_bulk(second, large.clone()).await.unwrap(), large);
     let received = || server.endpoint.counters().bytes_received.get();
     let before = received();
     let (one, other) = (server.address.ip(), client.address.ip());
     network.set_both(one, other, |path| path.blocked = true);
-    let error = link.request_in_bulk(FIRST_PROTOCOL, second, large).await.unwrap_err();
+    let error = link.request_in_bulk(second, large).await.unwrap_err();
     network.set_both(one, other, |path| path.blocked = false);
     tokio::time::sleep(second * 30).await;
     assert!(link.request(second, |buffer| buffer.put_u8(1)).await.is_ok(), "the connection is no longer usable");

@@ -1,7 +1,7 @@
 //! Counters that are compatible with the Redis command `INCRBY`.
 
 use crate::typed::{BoxError, Codec, TypedError};
-use crate::{Client, LastWriteWins, SetOptions};
+use crate::{Client, SetOptions, Typed};
 
 /// Stores an integer in decimal. Like Redis, it accepts only the canonical form: no spaces, plus sign or leading zeros.
 struct Decimal;
@@ -27,7 +27,7 @@ impl Client {
     /// `INCRBY`, the update is atomic, a missing key counts as 0, and an existing key keeps its expiry. Redis clients can
     /// share the counter.
     ///
-    /// This is a [`compare_and_update`](crate::Typed::compare_and_update), so it takes two requests, and the increments of
+    /// This is a [`compare_and_update`](Typed::compare_and_update), so it takes two requests, and the increments of
     /// one key take turns.
     ///
     /// # Errors
@@ -42,8 +42,7 @@ impl Client {
     /// # Errors
     /// As [`Client::incr`].
     pub async fn incr_with(&self, key: impl AsRef<[u8]>, delta: i64, options: SetOptions) -> Result<i64, TypedError> {
-        // Like a Redis command, see only the newest sibling.
-        let counters = self.with_resolver(LastWriteWins).typed(Decimal);
+        let counters = Typed { sees_newest_only: true, ..self.typed(Decimal) };
         let add = |count: Option<i64>| {
             Ok(count.unwrap_or(0).checked_add(delta).ok_or("increment or decrement would overflow")?)
         };

@@ -68,7 +68,6 @@ impl<C: Codec> Stream for TypedScan<C> {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         while let Some((key, found)) = ready!(self.scan.poll_next_unpin(cx)?) {
-            // A resolver of the client may have dropped all siblings.
             if let Some(value) = self.handle.value_of(&key, &found)? {
                 return Poll::Ready(Some(Ok((key, value))));
             }

@@ -157,7 +157,11 @@ impl<C: Codec> Typed<C> {
         let key = owned(key);
         let mut update = Update::begin(&self.client, key.clone(), options, true).await?;
         loop {
-            let found = update.read().await?;
+            let mut found = update.read().await?;
+            if self.sees_newest_only {
+                let newest = found.siblings.into_iter().max_by_key(|sibling| (sibling.stamp, sibling.dot));
+                found.siblings = newest.into_iter().collect();
+            }
             let current = self.value_of(&key, &found)?;
             let mut value = change(current).map_err(|cause| TypedError::Aborted { key: key.clone(), cause })?;
             if let Some(finish_update) = self.finish_update {

@@ -340,7 +340,7 @@ impl Following {
         receivers: Vec<u64>,
         deadline: Instant,
     ) -> Result<PollBatch, PeerError> {
-        let request = Request::Pubsub(PubsubRequest::Poll { cursor, receivers, wants_items: false });
+        let request = Request::Pubsub(PubsubRequest::Poll { cursor, receivers });
         let options = CallOptions::internal(deadline.saturating_duration_since(Instant::now()));
         match self.base.peers.request(node, request, options).await? {
             Reply::Pubsub(PubsubReply::Items(batch)) => Ok(batch),

@@ -4,11 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dynamomini::client::{
-    CausalContext, Client, Found, GetOptions, LastWriteWins, PutOptions, ScanOptions, UnionOfSets,
-};
+use dynamomini::client::{CausalContext, Client, Found, PutOptions, ScanOptions};
 use dynamomini_placement::catalog::NamespaceSettings;
-use futures_util::StreamExt;
 
 use crate::cluster::{Setup, second_namespace};
 use crate::fixtures::library::{all_keys, bytes, eventually, namespace, pinned_each, three_nodes, with_cluster};
@@ -141,29 +138,5 @@ fn values_expire() {
         }
         assert!(brief.get("longer").await.unwrap().exists());
         assert_eq!(all_keys(&brief, "", ScanOptions::default()).await, ["longer"]);
-    });
-}
-
-#[test]
-fn resolver_merges_siblings_in_gets_batches_and_scans() {
-    with_cluster(three_nodes(), async |cluster| {
-        let client = cluster.client(1).await;
-        for value in ["milk\napples", "milk\npears"] {
-            client.put("cart", value, PutOptions::default()).await.unwrap();
-        }
-        let union = client.with_resolver(UnionOfSets::default());
-        let merged = bytes("apples\nmilk\npears");
-        assert_eq!(client.get("cart").await.unwrap().siblings.len(), 2);
-        let found = union.get("cart").await.unwrap();
-        assert_eq!(found.single(), Some(&merged));
-        let batch = union.multi_get(&[bytes("cart")], GetOptions::default()).await;
-        assert_eq!(batch[0].as_ref().unwrap().single(), Some(&merged));
-        let scanned: Vec<_> = union.scan("", ScanOptions::default()).into_stream().collect().await;
-        assert_eq!(scanned[0].as_ref().unwrap().1.single(), Some(&merged));
-        let last = client.with_resolver(LastWriteWins).get("cart").await.unwrap();
-        assert!(last.single().is_some());
-        // The context covers all siblings, so writing the merged value replaces them all.
-        union.put("cart", merged.clone(), PutOptions::after(&found.context)).await.unwrap();
-        assert_eq!(client.get("cart").await.unwrap().single(), Some(&merged));
     });
 }

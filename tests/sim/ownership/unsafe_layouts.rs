@@ -6,7 +6,7 @@ use dynamomini::client::GetOptions;
 use dynamomini::types::{Consistency, Namespace, Partitions};
 use dynamomini_placement::layout::{Layout, Next, Placement, Role, Stage};
 use dynamomini_placement::view::ClusterView;
-use dynamomini_wire::layout::LayoutRequest;
+use dynamomini_wire::layout::{LayoutRequest, Update, Versions};
 use dynamomini_wire::rpc::Request;
 use tokio::time::sleep;
 
@@ -57,7 +57,9 @@ async fn violations_after(simulation: Simulation, founders: usize, layout: Layou
     }
     sleep(Duration::from_secs(5)).await;
     for number in cluster.running() {
-        let request = Request::Layout(LayoutRequest::Announce(Box::new(layout.clone())));
+        let versions = Versions { layout: layout.version, catalog: 0 };
+        let update = Update { versions, layout: Some(Box::new(layout.clone())), catalog: None };
+        let request = Request::Layout(LayoutRequest::Sync(update));
         drop(cluster.request_as("node/n1", number, request).await.unwrap());
     }
 
