@@ -148,7 +148,7 @@ impl Delivery {
     pub(super) async fn serve(
         &self,
         place: &Arc<Place>,
-        mut bundle: Bundle,
+        bundle: Bundle,
         deadline: Instant,
     ) -> Result<BundleReply, ServeError> {
         if !self.coordinator.view().is_atomic(&place.namespace) {
@@ -156,16 +156,7 @@ impl Delivery {
         }
         let elector = self.elector(place);
         let Some(term) = bundle.term else {
-            // The sender has named no sequencer, so this node finds it.
-            let was_repeated = bundle.is_repeated;
-            return match Box::pin(self.deliver(place, &mut bundle, deadline)).await {
-                // The sender would withdraw the command without a record, which does not stop the first attempt.
-                Ok(BundleReply::Waiting) if bundle.is_repeated && !was_repeated => {
-                    Err(ServeError::Uncertain("the blocking command was sent more than once".into()))
-                }
-                Ok(reply) => Ok(reply),
-                Err(error) => Err(final_error(&error, bundle.is_repeated)),
-            };
+            return Err(ServeError::Unavailable("the bundle names no sequencer".into()));
         };
 
         // The bundle goes only to the sequencer that its sender has named, so it is passed on at most once.

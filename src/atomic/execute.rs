@@ -65,7 +65,6 @@ impl Environment {
             | Transaction::Evict(..)
             | Transaction::Expire(_)
             | Transaction::Flush
-            | Transaction::Restore(..)
                 if self.draft.lock().batch.header.restore().is_some() =>
             {
                 Err(ServeError::loading())
@@ -138,17 +137,7 @@ impl Environment {
                     leases::clear(draft, *lease, keys, *is_last)
                 }
             }
-            Transaction::Restore(key, value, expires_at) => {
-                let draft = &mut *self.draft.lock();
-                draft.batch.header.restoring_until_ms =
-                    self.now_ms + millis(Knob::LeaseTime.time(limits::ATOMIC_SNAPSHOT_LEASE));
-                // If the request is repeated, the collection may have changed since its header was first written.
-                let id = |value: &[u8]| collections::Header::decode(value).map(|header| header.id);
-                if id(value).is_none() || id(value) != draft.entry(key).value.and_then(|current| id(&current)) {
-                    draft.put(key.0.clone(), Some(LiveValue { value: value.0.clone(), expires_at: *expires_at }), None);
-                }
-                Ok(Output::Done)
-            }
+            Transaction::Retired(..) => Err(leases::missing_lease()),
         };
         Some(outcome)
     }
@@ -260,7 +249,7 @@ impl Environment {
     fn free_pages(&self, key: &Blob) -> Outcome {
         let id =
             internal_key::first_number(key).filter(|_| InternalKey::of(key).is_some_and(InternalKey::is_user_data));
-        let Some(id) = id.filter(|id| !leases::protects(&self.draft.lock().batch.header, *id, self.now_ms)) else {
+        let Some(id) = id.filter(|id| !leases::protects(&self.draft.lock().batch.header, *id)) else {
             return Ok(Output::Number(0));
         };
         let Entry { value: root, version: root_version, .. } = self.draft.lock().entry(&InternalKey::Root.key(&[id]));

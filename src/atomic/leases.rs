@@ -27,13 +27,13 @@ pub(super) fn expire(header: &mut RegisterHeader, now_ms: u64) {
 }
 
 /// Checks whether the pages of a collection must be kept even if nothing refers to them.
-pub(super) fn protects(header: &RegisterHeader, id: u64, now_ms: u64) -> bool {
+pub(super) fn protects(header: &RegisterHeader, id: u64) -> bool {
     let is_writer = |lease: &Lease| match lease.state {
         LeaseState::Restoring(_) => true,
         LeaseState::Importing { collection, .. } => collection == id,
         LeaseState::Acquired | LeaseState::Committed | LeaseState::Flushing => false,
     };
-    header.leases.iter().any(is_writer) || now_ms < header.restoring_until_ms
+    header.leases.iter().any(is_writer)
 }
 
 /// Rejects a backup or an import during a restore, with an error that is not retried.
@@ -42,6 +42,11 @@ pub(super) fn check_unlocked(header: &RegisterHeader) -> Result<(), ServeError> 
         Some(_) => Err(invalid("a restore of the namespace has not finished; see `dynamomini doctor`")),
         None => Ok(()),
     }
+}
+
+/// Returns the error for a restore that writes to an atomic namespace as if it were an ordinary one.
+pub fn missing_lease() -> ServeError {
+    invalid("the namespace is atomic or is becoming atomic; repeat the restore once it has been converted")
 }
 
 /// Creates a lease. This has no effect on clients, so a delayed duplicate of the request is harmless.
@@ -194,7 +199,6 @@ fn end_other_loads(draft: &mut DraftState, number: u64) {
     let is_kept =
         |lease: &Lease| lease.number == number || matches!(lease.state, LeaseState::Committed | LeaseState::Flushing);
     draft.batch.header.leases.retain(is_kept);
-    draft.batch.header.restoring_until_ms = 0;
 }
 
 fn write(draft: &mut DraftState, record: &LoadRecord) {

@@ -49,7 +49,6 @@ mod sessions;
 mod space;
 mod staging;
 mod storage;
-mod submitter;
 mod sweep;
 #[cfg(test)]
 mod tests;
@@ -60,9 +59,9 @@ use std::sync::Arc;
 pub use completeness::serve as serve_roots;
 use dynamomini_coordinator::Coordinator;
 pub use eviction::Eviction;
+pub use leases::missing_lease;
 pub use sessions::AtomicNamespaces;
 pub use staging::serve as serve_staged;
-pub use submitter::submitter;
 use tokio::sync::mpsc;
 
 /// Creates a node's handle to the atomic namespaces, and starts its background jobs.

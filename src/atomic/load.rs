@@ -4,16 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dynamomini_coordinator::scope::RequestScope;
+use dynamomini_model::internal_key;
 use dynamomini_model::types::Namespace;
-use dynamomini_model::{internal_key, record};
 use dynamomini_wire::atomic::{Output, Transaction};
-use dynamomini_wire::backup::{BackupReply, MergeRequest};
-use dynamomini_wire::blob::Blob;
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::load::LoadStep;
 use dynamomini_wire::rpc;
 use dynamomini_wire::rpc::ScanCursor;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
 use crate::backup::is_user_data;
@@ -111,29 +109,6 @@ impl AtomicNamespaces {
             }
         }
         restores
-    }
-
-    /// Overwrites keys and pages for the command line of release 0.3.0, which announces neither the start nor the end of
-    /// a restore or an import.
-    pub async fn write_without_lease(
-        self: &Arc<Self>,
-        request: MergeRequest,
-        scope: RequestScope<'_>,
-    ) -> Result<BackupReply, ServeError> {
-        let (coordinator, MergeRequest { namespace, items, .. }) = (self.coordinator(), request);
-        check_count(items.len())?;
-        let mut writes = Vec::with_capacity(items.len());
-        for (key, record) in items.into_iter().filter(|(key, _)| is_user_data(key)) {
-            rpc::check_key(&key)?;
-            let state =
-                record::decode(coordinator.locator.hash(), &record::namespaced_key(&namespace, &key), &record.0);
-            let state = state.map_err(|error| ServeError::Invalid(format!("invalid record in the backup: {error}")))?;
-            let live =
-                state.latest(coordinator.env.expiry_ms()).and_then(|live| Some((live.value.clone()?, live.expires_at)));
-            writes.extend(live.map(|(value, expires_at)| Transaction::Restore(key, Blob(value), expires_at)));
-        }
-        let outcomes = join_all(writes.into_iter().map(|write| self.submit(&namespace, write, scope.deadline))).await;
-        outcomes.into_iter().try_for_each(|outcome| outcome.map(drop)).map(|()| BackupReply::Merged { skipped: 0 })
     }
 }
 

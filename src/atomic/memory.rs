@@ -116,7 +116,7 @@ pub(super) fn charge_outcome(memory: &RecordMemory, outcome: &mut Outcome) {
 /// Like [`charge_outcome`], for all outputs of a reply.
 pub(super) fn charge_reply(memory: &RecordMemory, mut reply: BundleReply) -> BundleReply {
     match &mut reply {
-        BundleReply::Done(outcomes) | BundleReply::Recorded(outcomes) => {
+        BundleReply::Done(outcomes) => {
             for outcome in outcomes {
                 charge_outcome(memory, outcome);
             }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use dynamomini_common::hash_map::HashMap;
 use dynamomini_model::keyspace::Keyspace;
-use dynamomini_wire::atomic::{Bundle, BundleReply, EndedWait, Outcome, Relay, Transaction, Wait, WaitStep};
+use dynamomini_wire::atomic::{Bundle, BundleReply, EndedWait, Outcome, Transaction, Wait, WaitStep};
 use futures_util::FutureExt;
 use futures_util::future::Shared;
 use parking_lot::Mutex;
@@ -165,7 +165,7 @@ impl Renewer {
             session: id.session,
             sequence: id.sequence,
             is_repeated: false,
-            relay: Relay::IfContended,
+            unused: 0,
             wait: Some(Wait { node: self.delivery.coordinator.id, keys: Vec::new(), age_ms: 0, has_blocked: true }),
             transactions: vec![(Transaction::Wait(step), 0)],
             output_max: None,

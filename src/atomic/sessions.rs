@@ -24,7 +24,7 @@ use dynamomini_coordinator::Coordinator;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::{Namespace, NodeId};
 use dynamomini_placement::view::{Atomicity, ClusterView};
-use dynamomini_wire::atomic::{Bundle, BundleReply, Outcome, Output, Relay, Transaction, Wait};
+use dynamomini_wire::atomic::{Bundle, BundleReply, Outcome, Output, Transaction, Wait};
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::election::{OwnerQuery, OwnerReport};
 use dynamomini_wire::error::ServeError;
@@ -555,7 +555,7 @@ fn next_bundle(place: &Place, session: &mut BundleSession, transactions: Vec<(Tr
         session: session.id,
         sequence: session.sequence,
         is_repeated: false,
-        relay: Relay::IfContended,
+        unused: 0,
         wait: None,
         transactions,
         output_max: None,

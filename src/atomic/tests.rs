@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dynamomini_coordinator::record_memory::RecordMemory;
 use dynamomini_model::types::{Namespace, NodeId};
-use dynamomini_wire::atomic::{Bundle, BundleReply, EndedWait, Entry, Output, Relay, Transaction, Wait, WaitStep};
+use dynamomini_wire::atomic::{Bundle, BundleReply, EndedWait, Entry, Output, Transaction, Wait, WaitStep};
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::command::{Effect, Inputs, Interpreter, LiveValue, TransactionInputs};
 use dynamomini_wire::error::ServeError;
@@ -189,7 +189,7 @@ pub(super) fn bundle(session: u64, commands: &[&str]) -> Bundle {
         session,
         sequence: 1,
         is_repeated: false,
-        relay: Relay::Never,
+        unused: 0,
         wait: None,
         transactions,
         output_max: None,

@@ -55,7 +55,7 @@ pub(crate) async fn serve(
             BackupRequest::Page(page) => records::page(&core.coordinator, page, scope).await,
             BackupRequest::Read(read) => records::read(&core.coordinator, read, scope).await,
             BackupRequest::Merge(merge) if core.atomic.serves(&core.view(), &merge.namespace) => {
-                core.atomic.write_without_lease(merge, scope).await
+                Err(dynamomini_atomic::missing_lease())
             }
             BackupRequest::Merge(merge) if core.view().awaits_sibling_count(&merge.namespace) => {
                 Err(crate::conversion::in_progress(&merge.namespace))

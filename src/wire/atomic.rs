@@ -27,8 +27,8 @@ pub struct Bundle {
     pub sequence: u64,
     /// Whether an earlier attempt may have had an effect, or may still have one.
     pub is_repeated: bool,
-    /// Whether a receiver that runs release 0.4.0 may pass the bundle on.
-    pub relay: Relay,
+    /// Always zero. 0.5.0 expects this byte.
+    pub unused: u8,
     /// Present if the only transaction is a blocking command or a [`WaitStep`], which may wait at the sequencer.
     pub wait: Option<Wait>,
     /// The transactions, each with the milliseconds by which its deadline precedes that of the request. A repeated
@@ -41,17 +41,6 @@ pub struct Bundle {
     /// The term of the sequencer for which the bundle is meant. It is set for each attempt.
     #[serde(skip)]
     pub term: Option<Term>,
-}
-
-/// The condition under which release 0.4.0 passes a bundle on to the preferred owner. Later releases ignore it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Relay {
-    /// The receiver's sequencer has recently competed with another one.
-    IfContended,
-    /// Another owner has passed the bundle on already. It moves again only if its batch loses to another sequencer.
-    Never,
-    /// The sender cannot reach the owner that the other nodes prefer.
-    Always,
 }
 
 impl Bundle {
@@ -161,8 +150,9 @@ pub enum Transaction {
     EndSnapshot(u64),
     /// Reads the value that a key had in the snapshot with this number. The key must have changed since.
     GetBefore(Blob, u64),
-    /// Writes a key with its value and expiry for the command line of release 0.3.0, which holds no lease.
-    Restore(Blob, Blob, Option<u64>),
+    /// A restore without a lease, which is rejected. 0.5.0 sends it if a namespace becomes atomic during a restore, and
+    /// the other transactions of its bundle must still decode.
+    Retired(Blob, Blob, Option<u64>),
     /// Starts a snapshot, and returns its number.
     StartSnapshot,
     /// Creates a lease, and returns its number.
@@ -212,12 +202,7 @@ impl Transaction {
     pub fn may_write(&self) -> bool {
         match self {
             Self::Commands { may_write, .. } => *may_write,
-            Self::KeyCommand(..)
-            | Self::Put(..)
-            | Self::Evict(..)
-            | Self::Restore(..)
-            | Self::StartSnapshot
-            | Self::AcquireLease => true,
+            Self::KeyCommand(..) | Self::Put(..) | Self::Evict(..) | Self::StartSnapshot | Self::AcquireLease => true,
             Self::Get(_)
             | Self::Expire(_)
             | Self::Flush
@@ -229,6 +214,7 @@ impl Transaction {
             | Self::Load(..)
             | Self::StartClearing(_)
             | Self::Clear { .. }
+            | Self::Retired(..)
             | Self::Wait(_) => false,
         }
     }
@@ -245,7 +231,6 @@ impl Transaction {
             | Self::GetBefore(bytes, _) => bytes.len(),
             Self::KeyCommand(key, command) => key.len() + command.encoded.len(),
             Self::Put(key, write) => key.len() + write.value.as_ref().map_or(0, |value| value.len()),
-            Self::Restore(key, value, _) => key.len() + value.len(),
             Self::Load(_, step) => step.records().iter().map(LoadRecord::size).sum(),
             Self::Clear { keys, .. } => keys.iter().map(|key| key.len()).sum(),
             Self::Flush
@@ -254,6 +239,7 @@ impl Transaction {
             | Self::StartSnapshot
             | Self::AcquireLease
             | Self::StartClearing(_)
+            | Self::Retired(..)
             | Self::Wait(_) => 0,
         }
     }
@@ -320,15 +306,13 @@ pub enum BundleReply {
     Unknown,
     /// The commands of a lease that have ended.
     Ended(Vec<EndedWait>),
-    /// Like `Done`. Release 0.4.0 sends this reply if it has recorded the outcomes.
-    Recorded(Vec<Outcome>),
 }
 
 impl BundleReply {
     /// Returns the approximate size of the outputs.
     pub fn size(&self) -> usize {
         match self {
-            Self::Done(outcomes) | Self::Recorded(outcomes) => outcomes.iter().flatten().map(Output::size).sum(),
+            Self::Done(outcomes) => outcomes.iter().flatten().map(Output::size).sum(),
             Self::Ended(waits) => waits.iter().map(EndedWait::size).sum(),
             Self::Waiting | Self::Leased(_) | Self::Accepted | Self::Unknown => 0,
         }
@@ -403,8 +387,8 @@ pub struct RegisterHeader {
     pub number: u64,
     /// The snapshots that backups and exports are reading, oldest first.
     pub snapshots: Vec<Snapshot>,
-    /// No pages are freed before this time. Only [`Transaction::Restore`] sets it.
-    pub restoring_until_ms: u64,
+    /// A field of all stored formats that has no meaning. Its value is preserved.
+    pub unused: u64,
     /// The leases of restores and imports. They follow the other fields from format 2 on.
     #[serde(skip)]
     pub leases: Vec<Lease>,
@@ -469,8 +453,8 @@ impl RegisterHeader {
 
     /// Checks whether two headers differ in more than their change numbers.
     pub fn differs_from(&self, other: &Self) -> bool {
-        let Self { number: _, snapshots, restoring_until_ms, leases } = self;
-        *snapshots != other.snapshots || *restoring_until_ms != other.restoring_until_ms || *leases != other.leases
+        let Self { number: _, snapshots, unused: _, leases } = self;
+        *snapshots != other.snapshots || *leases != other.leases
     }
 
     /// Checks whether the snapshot with this number has started and not ended.
@@ -557,7 +541,7 @@ mod tests {
             (vec![], vec![lease], None, &[2, 9, 0, 3, 1, 7, 8, 3, 99]),
             (vec![], vec![], Some(reference), &[3, 9, 0, 3, 0, 10, 11, 12, 99]),
         ] {
-            let header = RegisterHeader { number: 9, snapshots, restoring_until_ms: 3, leases };
+            let header = RegisterHeader { number: 9, snapshots, unused: 3, leases };
             let encoded = header.encode_with(reference, &99_u8).0;
             assert_eq!(encoded, bytes);
             assert_eq!(RegisterHeader::split(&encoded), Ok((header, reference, Bytes::from_static(&[99]))));

@@ -257,7 +257,7 @@ impl Message for Reply {
             Self::Votes(outcomes) => fields.outcomes(outcomes),
             Self::Relayed(outcomes) => fields.outcomes(outcomes),
             Self::Applied(Applied::Replies { replies, .. }) => fields.outcomes(replies),
-            Self::Bundle(BundleReply::Done(outcomes) | BundleReply::Recorded(outcomes)) => fields.outcomes(outcomes),
+            Self::Bundle(BundleReply::Done(outcomes)) => fields.outcomes(outcomes),
             Self::Bundle(BundleReply::Ended(waits)) => {
                 waits.iter_mut().enumerate().try_for_each(|(item, wait)| match &mut wait.outcome {
                     Some(Err(error)) => fields.error(item, error),

@@ -13,13 +13,12 @@ use dynamomini::types::{Consistency, Namespace};
 use dynamomini_collections::{EncodedValue, Value};
 use dynamomini_common::knobs::Knob;
 use dynamomini_model::internal_key::InternalKey;
-use dynamomini_model::record;
-use dynamomini_model::version::{RequestId, Siblings, Stamp};
 use dynamomini_placement::layout::Stage;
 use dynamomini_replica::limits;
 use dynamomini_storage::{Durability, StorageKey};
-use dynamomini_wire::backup::{BackupRequest, MergeRequest};
+use dynamomini_wire::backup::{BackupReply, BackupRequest};
 use dynamomini_wire::blob::Blob;
+use dynamomini_wire::load::{LoadRecord, LoadStep};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -1109,27 +1108,37 @@ fn deletes_succeed_while_most_owners_are_out_of_memory() {
     });
 }
 
-// The command line of release 0.3.0 imports without a lease.
 #[test]
-fn pages_of_an_interrupted_import_are_freed() {
+fn restored_pages_of_an_incomplete_collection_are_freed() {
     simulate(16, 0.0, |simulation| async move {
         let cluster = start(simulation, 3).await;
         let (admin, namespace) = (cluster.client(1).await, Namespace::default());
         let list = Value::List((0..2_000).map(|index| format!("{index:01500}").into()).collect());
         let paged = EncodedValue::paged(&list, 7, "list".into(), Arc::new(NoPages));
-        let item = |(key, page): &(Bytes, Option<Bytes>)| {
-            let state = Siblings::atomic(1, Stamp::default(), RequestId { client: 0, sequence: 0 }, page.clone(), None);
-            let saved = record::encode(admin.view().hash(), &record::namespaced_key(&namespace, key), &state);
-            (Blob(key.clone()), Blob(saved))
+        let record = |(key, page): &(Bytes, Option<Bytes>)| LoadRecord {
+            key: Blob(key.clone()),
+            value: page.clone().map(Blob),
+            expires_at: None,
         };
+        let acquired = admin.backup(0, &BackupRequest::AcquireLease(namespace.clone())).await.unwrap();
+        let BackupReply::Lease(lease) = acquired else { panic!("{acquired:?}") };
+        let load = |step| BackupRequest::Load(namespace.clone(), lease, step);
+        admin.backup(0, &load(LoadStep::BeginRestore { prefix: Blob::default(), replace: true })).await.unwrap();
+        let mut cursor = None;
+        while let BackupReply::Cleared(Some(next)) =
+            admin.backup(0, &BackupRequest::Clear(namespace.clone(), lease, cursor.take())).await.unwrap()
+        {
+            cursor = Some(next);
+        }
+
         // Store the root and a few leaves, but none of the pages in between.
         let (root, others) = paged.unsaved_pages().split_last().unwrap();
-        let items = others[..5].iter().chain([root]).map(item).collect();
-        let merge = MergeRequest { namespace: namespace.clone(), items, w: None, is_same_cluster: false };
-        admin.backup(0, &BackupRequest::Merge(merge)).await.unwrap();
-
+        let records = others[..5].iter().chain([root]).map(record).collect();
+        admin.backup(0, &load(LoadStep::Write(records))).await.unwrap();
         sleep(limits::ATOMIC_SNAPSHOT_LEASE / 2).await;
         assert_eq!(stored(&cluster, 1, is_page).await, 6);
+
+        admin.backup(0, &load(LoadStep::CommitRestore)).await.unwrap();
         sleep(limits::ATOMIC_SNAPSHOT_LEASE).await;
         assert_eq!(stored(&cluster, 1, is_page).await, 0);
     });

@@ -10,10 +10,7 @@ use dynamomini_common::knobs::Knob;
 use dynamomini_model::version::Ballot;
 use dynamomini_resp::Settings;
 use dynamomini_storage::{DiskFaults, Durability};
-use dynamomini_wire::atomic::{Bundle, Relay, Transaction};
-use dynamomini_wire::blob::Blob;
 use dynamomini_wire::gossip::MemberState;
-use dynamomini_wire::rpc;
 use dynamomini_wire::rpc::Request;
 use futures_util::future::{join, join_all, join3};
 use rand::RngExt;
@@ -324,30 +321,6 @@ fn replaced_sequencer_does_not_run_a_bundle_again() {
             assert_eq!(client.call("EXISTS b").await, Reply::Integer(0), "{command}");
         });
     }
-}
-
-/// A node that runs release 0.4.0 names no term, and may choose any owner.
-#[test]
-fn bundle_without_a_term_reaches_the_sequencer() {
-    simulate(1, 0.0, |simulation| async move {
-        let (cluster, sequencer, others) = start(simulation, 3, Duration::from_millis(10)).await;
-        let bundle = Bundle {
-            namespace: Namespace::default(),
-            session: 1,
-            sequence: 1,
-            is_repeated: true,
-            relay: Relay::Never,
-            wait: None,
-            transactions: vec![(Transaction::Restore(Blob::copy(b"a"), Blob::copy(b"1"), None), 0)],
-            output_max: None,
-            term: None,
-        };
-        let before = batches_at(&cluster, &others).await;
-        let reply = cluster.request_as(&format!("node/n{}", others[1]), others[0], Request::Bundle(bundle)).await;
-        assert!(matches!(reply, Ok(rpc::Reply::Bundle(_))), "{reply:?}");
-        assert_eq!(cluster.listeners.connection(sequencer).call("GET a").await, Reply::bulk("1"));
-        assert_eq!(batches_at(&cluster, &others).await, before);
-    });
 }
 
 /// Commands that need a dead node fail at every owner. That says nothing about the owners that report it, so all nodes

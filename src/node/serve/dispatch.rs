@@ -70,14 +70,13 @@ impl Serve {
                 Some(atomic) => atomic.get(get, scope, timed(Stage::GetQuorum, reply_with(Reply::Get, respond))),
                 None => dynamomini_coordinator::get(coordinator, get, scope, reply_with(Reply::Get, respond)),
             },
-            // An operation from another node bypasses the sequencer. It is either for the register itself, or began
-            // before the namespace became atomic.
+            // An operation from another node bypasses the sequencer. It began before the namespace became atomic.
             Normalized::Other(Request::Submit(submission)) => {
                 let respond = timed(Stage::PutQuorum, reply_with(Reply::Applied, respond));
                 match atomic(&submission.namespace).filter(|_| sender.is_none()) {
                     Some(atomic) => atomic.command(submission, scope, respond),
                     None => {
-                        let submitter = dynamomini_atomic::submitter(&submission, sender);
+                        let submitter = sender.map_or(consensus::Submitter::Local, consensus::Submitter::Peer);
                         consensus::run(coordinator, submission, submitter, scope, respond);
                     }
                 }
