@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::bail;
 use dynamomini_common::meter::quantity::{bytes, span};
 use dynamomini_node::admin;
-use dynamomini_wire::status::NodeStatus;
+use dynamomini_wire::examine::NodeReport;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -89,8 +89,8 @@ impl Args {
 fn count_pending(reports: &[StatusResponse], age: Duration) -> Option<u64> {
     let mut pending = 0;
     for (_, response) in reports {
-        let status = response.as_ref().ok().filter(|status| status.hints_counted)?;
-        let old = status.hints_for.iter().filter(|hints| u128::from(hints.oldest_ms) >= age.as_millis());
+        let status = response.as_ref().ok().filter(|status| status.stats.hints_counted)?;
+        let old = status.stats.hints_for.iter().filter(|hints| u128::from(hints.oldest_ms) >= age.as_millis());
         pending += old.map(|hints| hints.count + hints.marked).sum::<u64>();
     }
     Some(pending)
@@ -100,14 +100,14 @@ fn text(reports: &[StatusResponse]) -> String {
     let mut rows = vec![row(["NODE", "TARGET", "HINTS", "BYTES", "MARKED", "OLDEST"])];
     let mut problems = String::new();
     for (member, response) in reports {
-        let status: &NodeStatus = match response {
+        let status: &NodeReport = match response {
             Ok(status) => status,
             Err(error) => {
                 problems.push_str(&format!("{}: {error}\n", member.name));
                 continue;
             }
         };
-        rows.extend(status.hints_for.iter().map(|hints| {
+        rows.extend(status.stats.hints_for.iter().map(|hints| {
             row([
                 member.name.as_str(),
                 hints.name.as_str(),
@@ -117,7 +117,7 @@ fn text(reports: &[StatusResponse]) -> String {
                 &span(Duration::from_millis(hints.oldest_ms)),
             ])
         }));
-        if !status.hints_counted {
+        if !status.stats.hints_counted {
             problems.push_str(&format!("{}: still counting its hints\n", member.name));
         }
     }
@@ -132,8 +132,8 @@ fn object((member, response): &StatusResponse) -> Value {
     match response {
         Ok(status) => json!({
             "id": member.name.as_str(),
-            "counted": status.hints_counted,
-            "hints_for": status.hints_for.iter().map(admin::hints_for).collect::<Vec<_>>(),
+            "counted": status.stats.hints_counted,
+            "hints_for": status.stats.hints_for.iter().map(admin::hints_for).collect::<Vec<_>>(),
         }),
         Err(error) => json!({"id": member.name.as_str(), "error": error.to_string()}),
     }

@@ -5,9 +5,8 @@ use std::time::Duration;
 use dynamomini_client::Client;
 use dynamomini_common::meter::quantity::{bytes, latency, span};
 use dynamomini_model::types::NodeName;
-use dynamomini_wire::examine::{ExamineReply, ExamineRequest, LinkReport};
+use dynamomini_wire::examine::{LinkReport, ReportScope};
 use dynamomini_wire::gossip::{MemberState, MemberStatus, MembersReport};
-use dynamomini_wire::status::PeerStatus;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
@@ -78,17 +77,18 @@ async fn out_of_date_member(client: &Client, report: &MembersReport) -> Option<N
     if report.members.iter().all(|member| member.state == MemberState::Alive) {
         return None;
     }
-    let status = client.status(&report.node).await;
+    let status = client.report(&report.node, ReportScope::Status).await;
     let status = status.inspect_err(|error| tracing::debug!(%error, "failed to get the node's status")).ok()?;
-    status.peers.into_iter().find(PeerStatus::is_out_of_date).map(|peer| peer.name)
+    let is_down = |name: &NodeName| status.stats.peers.iter().any(|peer| peer.name == *name && !peer.is_up());
+    status.out_of_date.map(|member| member.name).filter(is_down)
 }
 
 /// Returns a node's measurements of its links. They need an administrator's certificate, unlike the membership.
 async fn links(client: &Client, node: &NodeName) -> Vec<LinkReport> {
-    match client.examine(node, ExamineRequest::Details).await {
-        Ok(ExamineReply::Details(details)) => details.links,
-        reply => {
-            tracing::debug!(?reply, "failed to get the node's links");
+    match client.report(node, ReportScope::Health).await {
+        Ok(report) => report.details.links,
+        Err(error) => {
+            tracing::debug!(%error, "failed to get the node's links");
             Vec::new()
         }
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dynamomini_common::meter::Distribution;
-use dynamomini_wire::status::NodeStatus;
+use dynamomini_wire::examine::NodeReport;
 use serde_json::{Value, json};
 
 /// A node's activity during one interval.
@@ -33,20 +33,20 @@ pub(crate) struct Rates {
 
 impl Rates {
     /// Returns the activity between two reports, or `None` if the node restarted between them.
-    pub(crate) fn between(before: &NodeStatus, after: &NodeStatus, elapsed: Duration) -> Option<Self> {
-        let pid = |status: &NodeStatus| status.process.map(|usage| usage.pid);
+    pub(crate) fn between(before: &NodeReport, after: &NodeReport, elapsed: Duration) -> Option<Self> {
+        let pid = |status: &NodeReport| status.stats.process.map(|usage| usage.pid);
         if after.uptime_s < before.uptime_s || pid(after) != pid(before) || elapsed.is_zero() {
             return None;
         }
         let seconds = elapsed.as_secs_f64();
-        let counter = |status: &NodeStatus, name: &str| {
-            status.counters.iter().find(|(counter, _)| counter == name).map_or(0, |(_, count)| *count)
+        let counter = |status: &NodeReport, name: &str| {
+            status.stats.counters.iter().find(|(counter, _)| counter == name).map_or(0, |(_, count)| *count)
         };
         let rate = |name| counter(after, name).saturating_sub(counter(before, name)) as f64 / seconds;
-        let request = |kind| since(&before.requests, &after.requests, kind);
-        let storage = |call| since(&before.storage, &after.storage, call);
+        let request = |kind| since(&before.stats.requests, &after.stats.requests, kind);
+        let storage = |call| since(&before.stats.storage, &after.stats.storage, call);
         let replica: u64 = ["apply", "fetch", "fetch_page", "upkeep"].iter().map(|kind| request(kind).count()).sum();
-        let cores = before.process.zip(after.process);
+        let cores = before.stats.process.zip(after.stats.process);
         Some(Self {
             puts: rate("puts"),
             gets: rate("gets"),
@@ -103,37 +103,20 @@ fn latency(samples: &Distribution) -> Value {
 #[cfg(test)]
 mod tests {
     use dynamomini_common::meter::Histogram;
-    use dynamomini_model::types::{Epoch, NodeName};
+    use dynamomini_model::types::NodeName;
+    use dynamomini_wire::examine::NodeStats;
     use dynamomini_wire::status::ProcessUsage;
-    use dynamomini_wire::sync::SyncStatus;
 
     use super::*;
 
-    fn status(uptime_s: u64, puts: u64, histogram: &Histogram, cpu: Duration) -> NodeStatus {
-        NodeStatus {
-            node: NodeName::new("n1").unwrap(),
-            version: String::new(),
-            uptime_s,
-            engine: "memory".to_owned(),
-            epoch: Epoch(1),
-            health: "ok".to_owned(),
-            keys: 0,
-            bytes: 0,
-            hints: 0,
-            peers: Vec::new(),
+    fn status(uptime_s: u64, puts: u64, histogram: &Histogram, cpu: Duration) -> NodeReport {
+        let stats = NodeStats {
             counters: vec![("puts".to_owned(), puts)],
             process: Some(ProcessUsage { pid: 7, cpu, ..ProcessUsage::default() }),
-            connections: 0,
-            in_flight: 0,
-            not_ready: Vec::new(),
-            gossip: String::new(),
             requests: vec![("put".to_owned(), histogram.read())],
-            storage: Vec::new(),
-            sync: SyncStatus::default(),
-            hints_for: Vec::new(),
-            hints_counted: true,
-            layout: Default::default(),
-        }
+            ..NodeStats::default()
+        };
+        NodeReport { uptime_s, stats, ..NodeReport::new(NodeName::new("n1").unwrap()) }
     }
 
     #[test]

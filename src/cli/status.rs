@@ -7,7 +7,7 @@ use dynamomini_client::Client;
 use dynamomini_common::meter::quantity::{bytes, span};
 use dynamomini_doctor::{Examination, Finding};
 use dynamomini_node::admin;
-use dynamomini_wire::status::NodeStatus;
+use dynamomini_wire::examine::NodeReport;
 use dynamomini_wire::sync::SyncStatus;
 use serde_json::{Value, json};
 
@@ -88,22 +88,21 @@ fn text(reports: &[StatusResponse], examination: &Examination) -> String {
             rows.push(row([member.name.as_str(), state]));
             continue;
         };
-        let up = status.peers.iter().filter(|peer| peer.state == "up").count();
-        let health = status.health.split(':').next().unwrap_or_default();
+        let up = status.stats.peers.iter().filter(|peer| peer.is_up()).count();
         let [keys, size, hints] = store_cells(status);
         rows.push(row([
             member.name.as_str(),
             state,
             &status.version,
-            &status.engine,
-            health,
+            &status.storage.engine,
+            status.storage.health.as_str(),
             &keys,
             &size,
             &hints,
-            &oldest_comparison(&status.sync),
+            &oldest_comparison(&status.stats.sync),
             &span(Duration::from_secs(status.uptime_s)),
-            &format!("{up}/{}", status.peers.len()),
-            &status.gossip,
+            &format!("{up}/{}", status.stats.peers.len()),
+            &status.stats.membership.to_string(),
         ]));
     }
     format!("{}{}{}", table(&rows), problems(examination), change_in_progress(reports))
@@ -117,18 +116,18 @@ pub(super) fn problems(examination: &Examination) -> String {
 }
 
 /// Formats the number of keys, the size and the number of hints of a node's store.
-pub(super) fn store_cells(status: &NodeStatus) -> [String; 3] {
+pub(super) fn store_cells(status: &NodeReport) -> [String; 3] {
     let cells = [
-        status.has_size().then(|| status.keys.to_string()),
-        status.has_size().then(|| bytes(status.bytes)),
-        status.hints_counted.then(|| status.hints.to_string()),
+        status.storage.has_size().then(|| status.storage.keys.to_string()),
+        status.storage.has_size().then(|| bytes(status.storage.bytes)),
+        status.stats.hints_counted.then(|| status.hints.to_string()),
     ];
     cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
 }
 
 /// Describes the ownership change in progress, according to the newest layout that any node reported.
 fn change_in_progress(reports: &[StatusResponse]) -> String {
-    let layouts = reports.iter().filter_map(|(_, response)| Some(&response.as_ref().ok()?.layout));
+    let layouts = reports.iter().filter_map(|(_, response)| Some(&response.as_ref().ok()?.stats.layout));
     let Some(change) = layouts.max_by_key(|layout| layout.version).and_then(|layout| layout.change.as_ref()) else {
         return String::new();
     };
@@ -155,7 +154,7 @@ fn object((member, response): &StatusResponse) -> Value {
     });
     let details = match response {
         Err(error) => json!({"error": error}),
-        Ok(status) => admin::report(status),
+        Ok(status) => admin::report(&status.clone().into()),
     };
     if let (Some(fields), Value::Object(details)) = (object.as_object_mut(), details) {
         fields.extend(details);

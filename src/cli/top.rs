@@ -9,7 +9,7 @@ use dynamomini_common::meter::Distribution;
 use dynamomini_common::meter::quantity::bytes;
 use dynamomini_doctor::Examination;
 use dynamomini_model::types::NodeName;
-use dynamomini_wire::status::NodeStatus;
+use dynamomini_wire::examine::NodeReport;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -85,7 +85,7 @@ impl Args {
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let Self { interval, sort, count, connect } = self;
         connect.run(context, async |client, _| {
-            let mut before: BTreeMap<NodeName, (Instant, NodeStatus)> = BTreeMap::new();
+            let mut before: BTreeMap<NodeName, (Instant, NodeReport)> = BTreeMap::new();
             let mut is_first = true;
             redraw::run(context, interval, count, async || {
                 let timeout = redraw::timeout_for(interval);
@@ -119,7 +119,7 @@ impl Args {
 
 impl Sort {
     fn apply(self, samples: &mut [NodeSample]) {
-        let usage = |sample: &NodeSample| sample.report.1.as_ref().ok().and_then(|status| status.process);
+        let usage = |sample: &NodeSample| sample.report.1.as_ref().ok().and_then(|status| status.stats.process);
         let rates = |sample: &NodeSample| sample.rates.clone().unwrap_or_default();
         // `f64` is not `Ord`, so convert to a type that is.
         let sort_key = |number: f64| Duration::try_from_secs_f64(number).unwrap_or_default();
@@ -130,7 +130,7 @@ impl Sort {
             Self::Cpu => samples.sort_by_key(|sample| Reverse(rates(sample).cores.map(sort_key))),
             Self::Rss => samples.sort_by_key(|sample| Reverse(usage(sample).map(|usage| usage.resident))),
             Self::Keys => {
-                samples.sort_by_key(|sample| Reverse(sample.report.1.as_ref().ok().map(|status| status.keys)))
+                samples.sort_by_key(|sample| Reverse(sample.report.1.as_ref().ok().map(|status| status.storage.keys)))
             }
         }
     }
@@ -164,7 +164,7 @@ fn text(samples: &[NodeSample], examination: &Examination) -> String {
     format!("{}{LEGEND}{}", table(&rows), problems(examination))
 }
 
-fn cells(status: &NodeStatus, rates: Option<&Rates>) -> Vec<String> {
+fn cells(status: &NodeReport, rates: Option<&Rates>) -> Vec<String> {
     let number = |field: fn(&Rates) -> f64| rates.map_or_else(|| "-".to_owned(), |rates| rate(field(rates)));
     let latency =
         |field: fn(&Rates) -> &Distribution| rates.map_or_else(|| "-".to_owned(), |rates| millis(field(rates)));
@@ -183,10 +183,10 @@ fn cells(status: &NodeStatus, rates: Option<&Rates>) -> Vec<String> {
         &keys,
         &size,
         &hints,
-        &status.connections.to_string(),
-        &status.in_flight.to_string(),
+        &status.stats.connections.to_string(),
+        &status.stats.in_flight.to_string(),
         &cores.map_or_else(|| "-".to_owned(), |cores| format!("{:.0}%", cores * 100.0)),
-        &status.process.map_or_else(|| "-".to_owned(), |usage| bytes(usage.resident)),
+        &status.stats.process.map_or_else(|| "-".to_owned(), |usage| bytes(usage.resident)),
     ])
 }
 
@@ -211,15 +211,15 @@ fn object(samples: &[NodeSample], examination: &Examination, interval: Duration)
             "reachable": true,
             "state": examination.state(&member.name),
             "rates": rates.as_ref().map(Rates::object),
-            "keys": status.has_size().then_some(status.keys),
-            "bytes": status.has_size().then_some(status.bytes),
+            "keys": status.storage.has_size().then_some(status.storage.keys),
+            "bytes": status.storage.has_size().then_some(status.storage.bytes),
             "hints": status.hints,
-        "hints_counted": status.hints_counted,
-            "connections": status.connections,
-            "in_flight": status.in_flight,
-            "pid": status.process.map(|usage| usage.pid),
-            "rss_bytes": status.process.map(|usage| usage.resident),
-            "not_ready": status.not_ready,
+            "hints_counted": status.stats.hints_counted,
+            "connections": status.stats.connections,
+            "in_flight": status.stats.in_flight,
+            "pid": status.stats.process.map(|usage| usage.pid),
+            "rss_bytes": status.stats.process.map(|usage| usage.resident),
+            "not_ready": status.not_ready_texts(),
         }),
     });
     json!({"interval_s": interval.as_secs_f64(), "nodes": nodes.collect::<Vec<_>>()})

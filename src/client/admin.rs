@@ -4,14 +4,15 @@ use dynamomini_model::capacity::NodeCapacity;
 use dynamomini_model::types::NodeName;
 use dynamomini_placement::layout::{Change, Layout};
 use dynamomini_wire::error::ServeError;
-use dynamomini_wire::examine::{ExamineReply, ExamineRequest};
+use dynamomini_wire::examine::{ExamineReply, ExamineRequest, NodeReport, ReportScope, v5};
 use dynamomini_wire::gossip::{KeyringCommand, KeysReport, MembersReport};
 use dynamomini_wire::layout::{ChangeRequest, LayoutReply, LayoutReport, LayoutRequest, SafetyOverride};
 use dynamomini_wire::rpc::{Reply, Request};
 use dynamomini_wire::status::NodeStatus;
 use dynamomini_wire::sync::{RepairProgress, RepairRequest};
 use dynamomini_wire::tasks::{TaskOrder, TasksReport, TasksRequest};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join, join_all};
+use tokio::time::Instant;
 
 use crate::call::{Call, unexpected};
 use crate::choose::Strategy;
@@ -29,6 +30,38 @@ impl Client {
             Reply::Status(status) => Ok(*status),
             _ => Err(unexpected()),
         }
+    }
+
+    /// Returns the report of a node. Used by the command line.
+    ///
+    /// # Errors
+    /// Fails if the node is unknown or does not respond, or if the certificate does not permit the scope.
+    #[doc(hidden)]
+    pub async fn report(&self, node: &NodeName, scope: ReportScope) -> Result<NodeReport, ClientError> {
+        let deadline = self.deadline(None);
+        let target = self.routes().table().and_then(|table| table.target_by_name(node).cloned());
+        // The protocol version is known only once the node is connected. If that fails, the request reports the cause.
+        if let Some(target) = target
+            && let Ok(connection) = target.link.connection(deadline).await
+            && v5::is_needed(connection.peer().protocol())
+        {
+            return Box::pin(self.report_v5(node, scope)).await;
+        }
+        match self.request_node_until(node, Request::Examine(ExamineRequest::Report(scope)), deadline).await? {
+            Reply::Examined(ExamineReply::Report(report)) => Ok(*report.0),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Like [`Self::report`], for a node of 0.5.0. An incomplete report is more useful than none.
+    async fn report_v5(&self, node: &NodeName, scope: ReportScope) -> Result<NodeReport, ClientError> {
+        if scope == ReportScope::Health {
+            let send = |request| self.examine(node, request);
+            let (first, supplements) = join(send(ExamineRequest::Node), join_all(v5::SUPPLEMENTS.map(send))).await;
+            return v5::health_report(first?, supplements.into_iter().flatten()).ok_or_else(unexpected);
+        }
+        let (status, members) = join(self.status(node), self.members_seen_by(node)).await;
+        Ok(v5::status_report(status?, &members.map(|report| report.members).unwrap_or_default()))
     }
 
     /// Requests diagnostics from a node. Used by the command line.
@@ -191,14 +224,28 @@ impl Client {
         node: &'a NodeName,
         request: Request,
     ) -> BoxFuture<'a, Result<Reply, ClientError>> {
-        Box::pin(self.request_node_inner(node, request))
+        self.request_node_until(node, request, self.deadline(None))
     }
 
-    async fn request_node_inner(&self, node: &NodeName, request: Request) -> Result<Reply, ClientError> {
+    fn request_node_until<'a>(
+        &'a self,
+        node: &'a NodeName,
+        request: Request,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Reply, ClientError>> {
+        Box::pin(self.request_node_inner(node, request, deadline))
+    }
+
+    async fn request_node_inner(
+        &self,
+        node: &NodeName,
+        request: Request,
+        deadline: Instant,
+    ) -> Result<Reply, ClientError> {
         if self.routes().table().is_none_or(|table| table.target_by_name(node).is_none()) {
             return Err(ClientError::Config(format!("unknown node {node}")));
         }
-        let call = Call { once: true, ..self.call(self.deadline(None)) };
+        let call = Call { once: true, ..self.call(deadline) };
         call.send(NodeOrder::new(self.routes(), Targets::One(node), Strategy::Cheapest), request).await
     }
 }

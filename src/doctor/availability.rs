@@ -5,11 +5,12 @@ use std::fmt;
 
 use dynamomini_common::limits::REPLICAS_DEFAULT;
 use dynamomini_model::hash::ClusterHash;
+use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::{Copies, Namespace, NodeId, NodeName, PartitionId, Site};
 use dynamomini_placement::quorum::Quorum;
 use dynamomini_placement::ring::Ring;
 use dynamomini_placement::view::ClusterView;
-use dynamomini_wire::status::STARTUP_CHECK_PENDING;
+use dynamomini_wire::examine::NotReadyCause;
 
 use crate::format::{list, names, verb};
 use crate::{Finding, Kind, QueryResult, Severity, responders};
@@ -106,8 +107,8 @@ pub(super) fn unavailable_members(queries: &[QueryResult], findings: &[Finding])
     let unreachable =
         findings.iter().filter(|finding| matches!(finding.kind, Kind::MemberDown | Kind::AddressUnreachable));
     let without_storage = responders(queries).filter(|(_, report)| {
-        matches!(&*report.storage.health, "down" | "catching-up")
-            || report.not_ready.iter().any(|reason| reason.starts_with(STARTUP_CHECK_PENDING))
+        matches!(report.storage.health, StorageHealth::Down | StorageHealth::CatchingUp)
+            || report.is_not_ready_because(NotReadyCause::StartupCheck)
     });
     unreachable
         .flat_map(|finding| &finding.nodes)

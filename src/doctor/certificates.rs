@@ -14,7 +14,7 @@ use crate::{Finding, Kind, QueryResult, Severity, clocks, responders};
 const CRITICAL_S: i64 = 2 * 86_400;
 
 pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
-    let expiring = expiring(queries, |report| &report.certificates);
+    let expiring = expiring(queries, |report| &report.details.certificates);
     expiring.into_iter().map(|(certificate, (nodes, remaining_s))| finding(certificate, &nodes, remaining_s)).collect()
 }
 

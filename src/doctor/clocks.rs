@@ -15,7 +15,7 @@ const SKEW_CRITICAL_MS: i64 = 60_000;
 pub(super) fn offsets(queries: &[QueryResult]) -> Vec<(&NodeName, i64, i64)> {
     let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
     let offset = |(query, report): (&'_ QueryResult, &'_ dynamomini_wire::examine::NodeReport)| {
-        signed(report.wall_ms).saturating_sub(signed(query.at_ms))
+        signed(report.details.wall_ms).saturating_sub(signed(query.at_ms))
     };
     responders(queries).map(|pair| (&pair.0.node, offset(pair), signed(pair.0.uncertainty_ms))).collect()
 }

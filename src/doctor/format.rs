@@ -7,8 +7,6 @@ use dynamomini_model::types::NodeName;
 
 /// The number of names kept when a long list is truncated. The rest are shown as a count.
 const NAMES_MAX: usize = 6;
-/// A duration that is assumed to be long, but was not reported.
-pub(super) const UNKNOWN_MS: u64 = u64::MAX;
 
 /// Formats node names as a list: `n1, n2 and n3`.
 pub(super) fn names<'a>(nodes: impl IntoIterator<Item = &'a NodeName>) -> String {
@@ -32,7 +30,7 @@ pub(super) fn list(items: impl IntoIterator<Item = String>) -> String {
 
 /// Formats a duration given in milliseconds.
 pub(super) fn duration(ms: u64) -> String {
-    if ms == UNKNOWN_MS { "an unknown time".to_owned() } else { quantity::span(Duration::from_millis(ms)) }
+    quantity::span(Duration::from_millis(ms))
 }
 
 /// Chooses the singular or plural form of a verb to agree with `count`.

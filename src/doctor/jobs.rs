@@ -1,6 +1,7 @@
 //! Detects background jobs that keep failing.
 
 use dynamomini_model::hash::ClusterHash;
+use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::NodeName;
 use dynamomini_wire::examine::FailingJob;
 
@@ -39,12 +40,11 @@ const REMOTE_STEPS: &[&str] = &[
 /// Checks whether a cut explains a failure. `unreachable` has the members that are cut off from the job's node.
 pub(super) fn is_explained_by_cut(job: &FailingJob, unreachable: &[&NodeName]) -> bool {
     // The subject of a remote step ends with the name or ID of the peer. A step without a subject needs many members.
-    let (step, subject) = job.step.split_once(" (").unzip();
-    let peer = subject.and_then(|subject| subject.trim_end_matches(')').rsplit(' ').next());
+    let peer = job.subject.split_whitespace().next_back();
     let is_unreachable = |peer: &str| {
         unreachable.iter().any(|name| name.as_str() == peer || ClusterHash::node_id(name).to_string() == peer)
     };
-    REMOTE_STEPS.contains(&step.unwrap_or(&job.step)) && peer.is_none_or(is_unreachable)
+    REMOTE_STEPS.contains(&job.step.as_str()) && peer.is_none_or(is_unreachable)
 }
 
 /// Reports the jobs that keep failing, unless one of the `other` findings already names a likely cause. Most jobs fail
@@ -53,14 +53,15 @@ pub(super) fn find(queries: &[QueryResult], other: &[Finding]) -> Vec<Finding> {
     let is_cause = |finding: &Finding| {
         matches!(finding.kind, Kind::MemberDown | Kind::AddressUnreachable | Kind::PortBlocked | Kind::StorageUnhealthy)
     };
-    let is_catching_up = responders(queries).any(|(_, report)| report.storage.health == "catching-up");
+    let is_catching_up = responders(queries).any(|(_, report)| report.storage.health == StorageHealth::CatchingUp);
     if is_catching_up || other.iter().any(is_cause) {
         return Vec::new();
     }
 
     let mut findings = Vec::new();
     for (_, report) in responders(queries) {
-        for FailingJob { job, step, attempts, duration_ms, error } in &report.details.failing_jobs {
+        for failing @ FailingJob { job, attempts, duration_ms, error, .. } in &report.details.failing_jobs {
+            let step = failing.step_with_subject();
             findings.push(Finding {
                 kind: Kind::JobFailing,
                 severity: Severity::Warning,

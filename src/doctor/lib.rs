@@ -20,7 +20,6 @@ mod replicas;
 mod restores;
 mod settings;
 mod sites;
-mod statuses;
 mod stopping;
 mod storage;
 mod tasks;
@@ -29,13 +28,12 @@ mod tests;
 
 pub use availability::{Availability, Levels};
 pub use dynamomini_model::finding_kind::Kind;
+use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::NodeName;
 use dynamomini_placement::view::ClusterView;
 use dynamomini_wire::examine::NodeReport;
 pub use finding::{Finding, Severity};
 pub use loss::is_lossy;
-pub use paths::NEVER_HEARD_MS;
-pub use statuses::{partial_reports, sees_all_members};
 pub use stopping::{StopVerdict, check_stop};
 
 use crate::cuts::Cuts;
@@ -100,7 +98,7 @@ impl Examination {
     pub fn state(&self, node: &NodeName) -> &str {
         let is_down = |finding: &Finding| finding.kind == Kind::MemberDown && finding.nodes.contains(node);
         match responders(&self.reports).find(|(query, _)| query.node == *node) {
-            Some((_, report)) if report.storage.health != "ok" => &report.storage.health,
+            Some((_, report)) if report.storage.health != StorageHealth::Ok => report.storage.health.as_str(),
             Some((_, report)) if !report.not_ready.is_empty() => "not ready",
             Some(_) => "up",
             None if self.diagnosis.findings.iter().any(is_down) => "down",
@@ -137,7 +135,7 @@ pub fn diagnose(view: &ClusterView, queries: &[QueryResult]) -> Diagnosis {
     all.extend(findings.into_iter().chain(sites::find(view)));
 
     let is_accepted = |finding: &Finding| {
-        let mut names = responders(queries).flat_map(|(_, report)| &report.details.accepted_findings);
+        let mut names = responders(queries).flat_map(|(_, report)| &report.accepted_findings);
         finding.severity == Severity::Warning && names.any(|name| name == finding.kind.as_str())
     };
     let (accepted, findings) = all.into_iter().partition(is_accepted);

@@ -70,7 +70,7 @@ fn diagnose_member(query: &QueryResult, queries: &[QueryResult]) -> Option<Findi
     let observations = Observations::new(&query.node, queries);
     let down_or_left = observations.down_or_left();
     let connect_failures = observations.connect_failures();
-    let too_old = connect_failures.iter().find(|(_, failure)| failure.cause(node) == ConnectFailureCause::OldRelease);
+    let too_old = connect_failures.iter().find(|(_, failure)| failure.cause == ConnectFailureCause::OldRelease);
     if let Some((observer, failure)) = too_old {
         return Some(Finding {
             kind: Kind::AddressUnreachable,
@@ -146,8 +146,7 @@ fn down(
         "If its disk is lost, start it with an empty one. If its host is lost, start a new node and run \
          `dynamomini cluster replace {node} NEW`, or continue without it with `dynamomini cluster remove {node}`"
     );
-    let is_rejected =
-        connect_failures.iter().any(|(_, failure)| failure.cause(node) == ConnectFailureCause::Certificate);
+    let is_rejected = connect_failures.iter().any(|(_, failure)| failure.cause == ConnectFailureCause::Certificate);
     let (summary, observed, remedy) = match process {
         _ if graceful => ("was stopped", "", format!("start it again. {replace}")),
         Some(ProcessState::Running) | None if is_rejected => (
@@ -267,7 +266,7 @@ pub(super) fn not_ready(queries: &[QueryResult], explained: &[NodeName]) -> Vec<
         severity: Severity::Critical,
         nodes: vec![query.node.clone()],
         summary: format!("{} is not ready", query.node),
-        evidence: report.not_ready.join("; "),
+        evidence: report.not_ready_texts().join("; "),
         remedy: not_ready_remedy(report),
     };
     unready.map(finding).collect()
@@ -275,7 +274,7 @@ pub(super) fn not_ready(queries: &[QueryResult], explained: &[NodeName]) -> Vec<
 
 fn not_ready_remedy(report: &NodeReport) -> String {
     // `accept-loss` only ends the wait for other members.
-    if !report.not_ready.iter().any(|reason| reason.contains("; waiting for ")) {
+    if !report.not_ready.iter().any(|reason| reason.waits_for_members) {
         return "wait if the node is starting or catching up, and otherwise correct the cause named above; the node then becomes ready automatically".to_owned();
     }
     "start the members that it waits for; if one of them is permanently lost, replace or remove it, or give up the writes \

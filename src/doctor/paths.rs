@@ -1,7 +1,7 @@
 //! Detects blocked network paths between members that are running.
 
 use dynamomini_model::types::NodeName;
-use dynamomini_wire::examine::{ConnectFailure, NodeReport, PeerReport};
+use dynamomini_wire::examine::{ConnectFailure, NEVER_HEARD_MS, NodeReport, PeerReport};
 use dynamomini_wire::gossip::MemberState;
 
 use crate::format::{duration, names};
@@ -12,8 +12,6 @@ use crate::{Finding, Kind, QueryResult, Severity, responders};
 /// succeeded only through other members, and no datagram from the peer has arrived for `SILENT_MS`.
 const INDIRECT_PROBES: u32 = 3;
 const SILENT_MS: u64 = 30_000;
-/// The value of [`PeerReport::silent_ms`] for a member of the layout that gossip does not know.
-pub const NEVER_HEARD_MS: u64 = u64::MAX;
 
 /// Finds blocked paths. Members in `diagnosed` are skipped because they already have a finding.
 pub(super) fn find(queries: &[QueryResult], diagnosed: &[NodeName]) -> Vec<Finding> {

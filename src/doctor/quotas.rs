@@ -28,9 +28,9 @@ pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
 
 /// Reports a node whose caches shrink because of tombstones. Eviction keeps its memory below the level of a warning.
 fn displaced_caches(report: &NodeReport) -> Option<Finding> {
-    let NodeReport { node, gc, storage, details, .. } = report;
+    let NodeReport { node, storage, details, .. } = report;
     let cache_keys = details.cache_keys_in_shortage?;
-    let tombstones = gc.tombstones;
+    let tombstones = details.gc.tombstones;
     // If tombstones are a small part of all records, then the live keys of other namespaces have taken the memory.
     if tombstones <= cache_keys || tombstones < storage.keys / 4 {
         return None;

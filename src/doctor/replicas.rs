@@ -2,7 +2,7 @@
 
 use dynamomini_common::limits;
 use dynamomini_model::types::NodeName;
-use dynamomini_wire::examine::{NodeReport, SiblingWarning};
+use dynamomini_wire::examine::{NodeReport, OutOfDateMember, SiblingWarning};
 
 use crate::format::{duration, list};
 use crate::{Finding, Kind, QueryResult, Severity, responders};
@@ -12,7 +12,7 @@ pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
     for (_, report) in responders(queries) {
         findings.extend(rejected_records(report));
         findings.extend(failing_repairs(report));
-        findings.extend(report.siblings.as_ref().map(|warning| too_many_siblings(&report.node, warning)));
+        findings.extend(report.details.siblings.as_ref().map(|warning| too_many_siblings(&report.node, warning)));
     }
     findings.extend(blocked_tombstones(queries));
     findings.extend(out_of_date(queries));
@@ -23,9 +23,9 @@ pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
 /// the whole cluster at once.
 fn blocked_tombstones(queries: &[QueryResult]) -> Option<Finding> {
     let blocked: Vec<&NodeReport> =
-        responders(queries).map(|(_, report)| report).filter(|report| report.gc.blocked.is_some()).collect();
-    let reason = blocked.first()?.gc.blocked.as_ref()?;
-    let counts = list(blocked.iter().map(|report| format!("{} on {}", report.gc.tombstones, report.node)));
+        responders(queries).map(|(_, report)| report).filter(|report| report.details.gc.blocked.is_some()).collect();
+    let reason = blocked.first()?.details.gc.blocked.as_ref()?;
+    let counts = list(blocked.iter().map(|report| format!("{} on {}", report.details.gc.tombstones, report.node)));
     let forecasts = blocked.iter().filter_map(|report| Some((report.details.memory_lasts_ms?, &report.node)));
     let forecast = forecasts.min().map_or_else(String::new, |(lasts_ms, node)| {
         format!("; at the current rate, the memory of {node} lasts for {}", duration(lasts_ms))
@@ -45,9 +45,10 @@ fn blocked_tombstones(queries: &[QueryResult]) -> Option<Finding> {
 
 /// Reports the member that is out of date according to the newest catalog.
 fn out_of_date(queries: &[QueryResult]) -> Option<Finding> {
-    let newest =
-        responders(queries).map(|(_, report)| &report.details).max_by_key(|details| details.catalog_version)?;
-    let (member, is_returning) = newest.out_of_date.as_ref()?;
+    let reports = responders(queries).map(|(_, report)| report);
+    // The status of a node of 0.5.0 has no catalog version.
+    let newest = reports.max_by_key(|report| (report.catalog_version, report.out_of_date.is_some()))?;
+    let OutOfDateMember { name: member, is_returning } = newest.out_of_date.as_ref()?;
     let evidence = if *is_returning {
         format!("{member} has come back, and is comparing its records with those of the other owners")
     } else {
@@ -84,7 +85,7 @@ fn divergence(report: &NodeReport, counts: &[(NodeName, u64)], evidence: String,
 }
 
 fn rejected_records(report: &NodeReport) -> Option<Finding> {
-    let counts = &report.repair.rejected;
+    let counts = &report.details.repair.rejected;
     let evidence = format!("partitions in which one replica rejects the other's records: {}", partitions(counts));
     let remedy = "search the first node's log for `replicas differ`; a replica may be out of disk space or memory, or run an \
                   older release that does not support the record format";
@@ -93,9 +94,9 @@ fn rejected_records(report: &NodeReport) -> Option<Finding> {
 
 fn failing_repairs(report: &NodeReport) -> Option<Finding> {
     // Skip peers with rejected records: `rejected_records` already reports them with a more specific cause.
-    let rejected = &report.repair.rejected;
+    let rejected = &report.details.repair.rejected;
     let is_new = |(peer, _): &&(NodeName, u64)| !rejected.iter().any(|(name, _)| name == peer);
-    let counts: Vec<(NodeName, u64)> = report.repair.stuck.iter().filter(is_new).cloned().collect();
+    let counts: Vec<(NodeName, u64)> = report.details.repair.stuck.iter().filter(is_new).cloned().collect();
     let evidence = format!("partitions in which anti-entropy fails repeatedly: {}", partitions(&counts));
     let remedy =
         "run `dynamomini repair` to compare them now and see the error; under full load, anti-entropy is postponed";

@@ -13,19 +13,19 @@ const MISSING: &str = "not set";
 
 pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
     // A node with an older catalog has missed a namespace change, which it will learn without the operator's help.
-    let newest = responders(queries).filter_map(|(_, report)| report.details.catalog_version).max();
-    let is_current = |report: &&NodeReport| report.details.catalog_version.is_none_or(|own| Some(own) == newest);
+    let newest = responders(queries).filter_map(|(_, report)| report.catalog_version).max();
+    let is_current = |report: &&NodeReport| report.catalog_version.is_none_or(|own| Some(own) == newest);
     let current: Vec<&NodeReport> = responders(queries).map(|(_, report)| report).filter(is_current).collect();
 
     let all_names: BTreeSet<&str> =
-        current.iter().flat_map(|report| report.settings.iter().map(|(name, _)| name.as_str())).collect();
+        current.iter().flat_map(|report| report.details.settings.iter().map(|(name, _)| name.as_str())).collect();
     all_names.into_iter().filter_map(|name| differs(name, &current)).collect()
 }
 
 fn differs(name: &str, reports: &[&NodeReport]) -> Option<Finding> {
     let mut values: BTreeMap<&str, Vec<&NodeName>> = BTreeMap::new();
     for report in reports {
-        let own = report.settings.iter().find(|(own, _)| own == name).map_or(MISSING, |(_, value)| value);
+        let own = report.details.settings.iter().find(|(own, _)| own == name).map_or(MISSING, |(_, value)| value);
         values.entry(own).or_default().push(&report.node);
     }
     let majority = *values.iter().max_by_key(|(_, nodes)| nodes.len())?.0;

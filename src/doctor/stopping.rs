@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use dynamomini_model::hash::ClusterHash;
+use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::{Namespace, NodeId, NodeName, PartitionId};
 use dynamomini_placement::view::ClusterView;
 use dynamomini_wire::gossip::MemberState;
@@ -75,10 +76,10 @@ pub fn check_stop(view: &ClusterView, queries: &[QueryResult], stopped: &[NodeNa
 fn problem_of(query: &QueryResult, queries: &[QueryResult], stopped: &[NodeName]) -> Option<String> {
     let Ok(report) = &query.report else { return Some("does not respond".to_owned()) };
     if let Some(reason) = report.not_ready.first() {
-        return Some(format!("is not ready: {reason}"));
+        return Some(format!("is not ready: {}", reason.text));
     }
-    if !matches!(&*report.storage.health, "ok" | "slow") {
-        return Some(format!("has the storage health {}", report.storage.health));
+    if !matches!(report.storage.health, StorageHealth::Ok | StorageHealth::Slow) {
+        return Some(format!("has the storage health {}", report.storage.health.as_str()));
     }
 
     // After a restart, a node can be ready before all members have reconnected to it.

@@ -2,8 +2,8 @@
 
 use dynamomini_common::limits;
 use dynamomini_common::meter::quantity::bytes;
-use dynamomini_model::storage_health::FILE_DELETED;
-use dynamomini_wire::examine::{DiskSpace, NodeReport, OpenFiles, StorageAlert, StorageState};
+use dynamomini_model::storage_health::{FILE_DELETED, StorageHealth};
+use dynamomini_wire::examine::{AlertKind, DiskSpace, NodeReport, OpenFiles, StorageAlert, StorageState};
 
 use crate::{Finding, Kind, QueryResult, Severity, responders};
 
@@ -28,9 +28,10 @@ fn check_node(report: &NodeReport) -> Vec<Finding> {
         evidence,
         remedy,
     };
-    let StorageState { health, reason, corrupt: damaged, risks, .. } = &report.storage;
+    let StorageState { health, reason, .. } = &report.storage;
+    let corrupt = report.details.corrupt_records;
     let mut findings = Vec::new();
-    if let Some((kind, severity, condition, remedy)) = classify_health(health, reason) {
+    if let Some((kind, severity, condition, remedy)) = classify_health(*health, reason) {
         findings.push(finding(
             kind,
             severity,
@@ -39,43 +40,49 @@ fn check_node(report: &NodeReport) -> Vec<Finding> {
             remedy.to_owned(),
         ));
     }
-    if *damaged > 0 {
+    if corrupt > 0 {
         let remedy = "the other owners repair the records; check the kernel log for disk errors, and replace the disk. \
                       This finding ends when the node restarts, or after an hour";
-        let evidence = format!("{damaged} records failed their checksum in the last hour");
+        let evidence = format!("{corrupt} records failed their checksum in the last hour");
         let summary = format!("the disk of {node} returns corrupt data");
         findings.push(finding(Kind::StorageUnhealthy, Severity::Critical, summary, evidence, remedy.to_owned()));
     }
-    for (risk, remedy) in risks {
-        let (alert, evidence) = StorageAlert::decode(risk).unzip();
+    for StorageAlert { kind: alert, evidence, remedy } in &report.details.storage_alerts {
         let (kind, severity, summary) = match alert {
-            Some(StorageAlert::MemoryLow) => {
+            AlertKind::MemoryLow => {
                 (Kind::MemoryLow, Severity::Warning, format!("{node} is close to its memory limit"))
             }
-            Some(StorageAlert::OutOfMemory) => {
+            AlertKind::OutOfMemory => {
                 (Kind::MemoryLow, Severity::Critical, format!("{node} is out of memory and rejects new keys"))
             }
-            Some(StorageAlert::RecordsLost) => {
+            AlertKind::RecordsLost => {
                 (Kind::RecordsLost, Severity::Critical, format!("{node} has lost records and serves no reads"))
             }
-            Some(StorageAlert::NoMemoryLimit) => {
+            AlertKind::NoMemoryLimit => {
                 (Kind::MemoryLow, Severity::Warning, format!("the Redis server of {node} has no memory limit"))
             }
-            Some(StorageAlert::DiskLow) => {
+            AlertKind::DiskLow => {
                 (Kind::DiskAlmostFull, Severity::Warning, format!("the Redis server of {node} is short of disk space"))
             }
             // A finding about the health or about corruption already has the errors as its evidence.
-            Some(StorageAlert::RecurringErrors) if *damaged > 0 || matches!(&**health, "down" | "read-only") => {
+            AlertKind::RecurringErrors
+                if corrupt > 0 || matches!(health, StorageHealth::Down | StorageHealth::ReadOnly) =>
+            {
                 continue;
             }
-            Some(StorageAlert::RecurringErrors) => {
+            AlertKind::RecurringErrors => {
                 (Kind::StorageUnhealthy, Severity::Warning, format!("the storage of {node} keeps returning errors"))
             }
-            None => (Kind::RedisLosesData, Severity::Warning, format!("the Redis server of {node} may lose data")),
+            AlertKind::Unknown => {
+                (Kind::StorageUnhealthy, Severity::Warning, format!("the storage of {node} has a problem"))
+            }
+            AlertKind::MayLoseData => {
+                (Kind::RedisLosesData, Severity::Warning, format!("the Redis server of {node} may lose data"))
+            }
         };
-        findings.push(finding(kind, severity, summary, evidence.unwrap_or(risk).to_owned(), remedy.clone()));
+        findings.push(finding(kind, severity, summary, evidence.clone(), remedy.clone()));
     }
-    if let Some((severity, space)) = report.disk.and_then(low_space) {
+    if let Some((severity, space)) = report.details.disk.and_then(low_space) {
         let evidence =
             format!("{} of {} are free on the data directory's file system", bytes(space.free), bytes(space.total));
         let remedy = "free up space, use a larger disk, add nodes, or delete keys";
@@ -87,7 +94,7 @@ fn check_node(report: &NodeReport) -> Vec<Finding> {
             remedy.to_owned(),
         ));
     }
-    if let Some(files) = report.files.filter(is_near_limit) {
+    if let Some(files) = report.details.files.filter(is_near_limit) {
         let evidence = format!("{} files are open, and the limit is {}", files.open, files.limit);
         let remedy = format!(
             "raise the limit to {} with LimitNOFILE in systemd, or with `ulimit -Hn` before starting the node",
@@ -100,39 +107,39 @@ fn check_node(report: &NodeReport) -> Vec<Finding> {
 }
 
 /// Maps a storage health state to a finding's kind, severity, description and remedy. `None` means no finding.
-fn classify_health(health: &str, reason: &str) -> Option<(Kind, Severity, &'static str, &'static str)> {
+fn classify_health(health: StorageHealth, reason: &str) -> Option<(Kind, Severity, &'static str, &'static str)> {
     let kind = Kind::StorageUnhealthy;
     let critical = Severity::Critical;
     match health {
-        "down" if reason.ends_with(FILE_DELETED) => {
+        StorageHealth::Down if reason.ends_with(FILE_DELETED) => {
             Some((kind, critical, "is down", "restart the node, which then copies its data from the other owners"))
         }
-        "down" => Some((
+        StorageHealth::Down => Some((
             kind,
             critical,
             "is down",
             "check its disk and the kernel log, or its Redis server; the node recovers automatically once they work",
         )),
-        "read-only" => Some((
+        StorageHealth::ReadOnly => Some((
             kind,
             critical,
             "rejects writes",
             "correct the cause named above, for example by freeing disk space or Redis memory, or by deleting keys; \
              writes resume automatically",
         )),
-        "losing-data" => Some((
+        StorageHealth::LosingData => Some((
             Kind::RedisLosesData,
             critical,
             "is losing data",
             "correct the setting shown above; no restart is needed",
         )),
-        "slow" => Some((
+        StorageHealth::Slow => Some((
             kind,
             Severity::Warning,
             "is slow",
             "check whether its disk is failing or is shared with other workloads",
         )),
-        _ => None,
+        StorageHealth::Ok | StorageHealth::CatchingUp => None,
     }
 }
 

@@ -1,5 +1,6 @@
 //! Detects the tasks that wait for a member which is down or catching up.
 
+use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::NodeName;
 use dynamomini_wire::tasks::{MemberProblem, Task, TaskKind};
 
@@ -18,7 +19,7 @@ pub(super) fn find(queries: &[QueryResult], other: &[Finding]) -> Vec<Finding> {
         // An absence can last for days, and delayed settling needs no action beyond the member's own findings.
         let is_out_of_date =
             other.iter().any(|finding| finding.kind == Kind::MemberOutOfDate && finding.nodes.contains(member));
-        let tasks = responders(queries).flat_map(|(_, report)| &report.tasks);
+        let tasks = responders(queries).flat_map(|(_, report)| &report.details.tasks);
         let tasks: Vec<&Task> = tasks.filter(|task| !(is_out_of_date && is_settling(task))).collect();
 
         if other.iter().filter(is_down).any(|finding| finding.nodes.contains(member)) {
@@ -26,7 +27,7 @@ pub(super) fn find(queries: &[QueryResult], other: &[Finding]) -> Vec<Finding> {
             prefixes.push(format!("{member} has data to fetch"));
             let remedy = format!("restore {member}, or replace or remove it if it is permanently lost");
             findings.extend(waiting_for(member, &tasks, &prefixes, &remedy));
-        } else if query.report.as_ref().is_ok_and(|report| report.storage.health == "catching-up") {
+        } else if query.report.as_ref().is_ok_and(|report| report.storage.health == StorageHealth::CatchingUp) {
             let remedy = format!("wait until {member} has caught up, and start any members that it waits for");
             findings.extend(waiting_for(member, &tasks, &[MemberProblem::CatchingUp.describe(member)], &remedy));
         }

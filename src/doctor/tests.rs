@@ -1,24 +1,26 @@
 //! Checks that synthetic node reports produce each finding, and that a healthy cluster produces none.
 
+use dynamomini_model::connect_failure::ConnectFailureCause;
 use dynamomini_model::hash::ClusterHash;
+use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::{
-    Consistency, Epoch, EvictionPolicy, Namespace, NamespacePolicy, NamespaceUsage, NodeName, Partitions, Quota, Site,
+    Consistency, EvictionPolicy, Namespace, NamespacePolicy, NamespaceUsage, NodeName, Partitions, Quota, Site,
 };
 use dynamomini_placement::cluster_info::{ClusterInfo, MemberInfo};
 use dynamomini_placement::layout::Layout;
 use dynamomini_placement::view::ClusterView;
 use dynamomini_wire::examine::{
-    CertificateExpiry, ConnectFailure, DiskSpace, FailingJob, LinkReport, NodeDetails, NodeReport, OpenFiles,
-    PeerReport, QuotaUsage, RepairState, SiblingWarning, StorageState,
+    AlertKind, CertificateExpiry, ConnectFailure, DiskSpace, FailingJob, LinkReport, NEVER_HEARD_MS, NodeDetails,
+    NodeReport, NotReady, NotReadyCause, OpenFiles, OutOfDateMember, PeerReport, QuotaUsage, RepairState,
+    SiblingWarning, StorageAlert,
 };
 use dynamomini_wire::gc::GcReport;
-use dynamomini_wire::gossip::{MemberState, MemberStatus};
-use dynamomini_wire::status::{NodeStatus, PeerStatus};
+use dynamomini_wire::gossip::MemberState;
 use dynamomini_wire::tasks::{MemberProblem, Task, TaskKind, TaskState};
 
 use crate::{
     Diagnosis, Examination, Finding, Kind, ProcessState, QueryResult, Severity, StopVerdict, check_stop, diagnose,
-    examine, partial_reports,
+    examine,
 };
 
 const NOW_MS: u64 = 1_700_000_000_000;
@@ -34,29 +36,16 @@ fn certificate(subject: &str, own: bool, days: i64) -> CertificateExpiry {
 }
 
 fn healthy(node: &str) -> QueryResult {
-    let storage = StorageState { engine: "embedded".to_owned(), health: "ok".to_owned(), ..StorageState::default() };
-    let report = NodeReport {
-        node: name(node),
-        version: "0.1.0".to_owned(),
-        quic: format!("{node}:7400"),
-        gossip: format!("{node}:7401"),
-        uptime_s: 5_000,
+    let details = NodeDetails {
         wall_ms: NOW_MS,
-        not_ready: Vec::new(),
-        storage,
         disk: Some(DiskSpace { free: 60 << 30, total: 100 << 30 }),
         files: Some(OpenFiles { open: 100, limit: 65_536 }),
         settings: vec![("cluster.partitions".to_owned(), "1024".to_owned())],
-        overridden: Vec::new(),
         certificates: vec![certificate(&format!("CN={node}"), true, 365), certificate("CN=authority", false, 3_650)],
-        peers: Vec::new(),
         repair: RepairState { verified_ms: Some(40_000), ..RepairState::default() },
-        siblings: None,
-        hints: 0,
-        tasks: Vec::new(),
-        gc: GcReport::default(),
-        details: NodeDetails::default(),
+        ..NodeDetails::default()
     };
+    let report = NodeReport { gossip: format!("{node}:7401"), uptime_s: 5_000, details, ..NodeReport::new(name(node)) };
     QueryResult { node: name(node), report: Ok(report), at_ms: NOW_MS, uncertainty_ms: 3, process: None }
 }
 
@@ -98,7 +87,7 @@ fn unreached(node: &str, state: MemberState) -> PeerReport {
         address: format!("{node}:7400"),
         error: "timed out".to_owned(),
         duration_ms: 180_000,
-        reported_cause: None,
+        cause: ConnectFailureCause::Other,
     };
     PeerReport { state, connect_failure: Some(unreached), ..observation(node) }
 }
@@ -127,7 +116,7 @@ fn a_healthy_cluster_has_no_findings() {
 fn member_that_gossip_has_never_reached() {
     let findings = |uptime_s| {
         examine_with(|queries| {
-            report(&mut queries[0]).peers.push(PeerReport { silent_ms: super::NEVER_HEARD_MS, ..observation("n3") });
+            report(&mut queries[0]).peers.push(PeerReport { silent_ms: NEVER_HEARD_MS, ..observation("n3") });
             report(&mut queries[2]).uptime_s = uptime_s;
         })
     };
@@ -174,7 +163,9 @@ fn revoked_member_needs_a_new_certificate() {
         queries[2].report = Err("no response".to_owned());
         for query in &mut queries[..2] {
             let mut peer = unreached("n3", MemberState::Failed);
-            peer.connect_failure.as_mut().unwrap().error = "the certificate of node n3 has been revoked".to_owned();
+            let failure = peer.connect_failure.as_mut().unwrap();
+            failure.error = "the certificate of node n3 has been revoked".to_owned();
+            failure.cause = ConnectFailureCause::Certificate;
             report(query).peers.push(peer);
         }
     });
@@ -378,19 +369,19 @@ fn blocked_gossip() {
 
 #[test]
 fn clock_skew() {
-    let finding = single_finding(|report| report.wall_ms += 90_000);
+    let finding = single_finding(|report| report.details.wall_ms += 90_000);
     let fragments = ["the clock of n1 is wrong", "90 s ahead of", "n2 and n3 agree"];
     assert_finding(&finding, Kind::ClockSkew, Severity::Critical, &["n1"], &fragments);
-    assert_eq!(single_finding(|report| report.wall_ms -= 5_000).severity, Severity::Warning);
+    assert_eq!(single_finding(|report| report.details.wall_ms -= 5_000).severity, Severity::Warning);
     // The caller's own clock is not used as the reference.
     assert_eq!(examine_with(|queries| queries.iter_mut().for_each(|query| query.at_ms += 3_600_000)), []);
     let all_differ = examine_with(|queries| {
-        report(&mut queries[0]).wall_ms += 5_000;
-        report(&mut queries[1]).wall_ms -= 5_000;
+        report(&mut queries[0]).details.wall_ms += 5_000;
+        report(&mut queries[1]).details.wall_ms -= 5_000;
     });
     assert_finding(&only(all_differ), Kind::ClockSkew, Severity::Warning, &["n1", "n2", "n3"], &["up to 10 s"]);
     let mut two = ["n1", "n2"].map(healthy);
-    report(&mut two[1]).wall_ms += 5_000;
+    report(&mut two[1]).details.wall_ms += 5_000;
     assert_finding(
         &only(examine(&two)),
         Kind::ClockSkew,
@@ -401,7 +392,7 @@ fn clock_skew() {
     // A slow response makes the measured offset too uncertain to report.
     assert_eq!(
         examine_with(|queries| {
-            (queries[0].uncertainty_ms, report(&mut queries[0]).wall_ms) = (4_000, NOW_MS + 4_500)
+            (queries[0].uncertainty_ms, report(&mut queries[0]).details.wall_ms) = (4_000, NOW_MS + 4_500)
         }),
         []
     );
@@ -409,14 +400,16 @@ fn clock_skew() {
 
 #[test]
 fn certificate_expiry_anywhere_in_chain() {
-    let finding = single_finding(|report| report.certificates[0] = certificate("CN=n1", true, 10));
+    let finding = single_finding(|report| report.details.certificates[0] = certificate("CN=n1", true, 10));
     assert_finding(&finding, Kind::CertificateExpiry, Severity::Warning, &["n1"], &["expires in 10d", "DIR renew"]);
-    let finding = single_finding(|report| report.certificates[0] = certificate("CN=n1", true, -1));
+    let finding = single_finding(|report| report.details.certificates[0] = certificate("CN=n1", true, -1));
     assert_finding(&finding, Kind::CertificateExpiry, Severity::Critical, &["n1"], &["has expired"]);
-    let finding = single_finding(|report| report.certificates[0] = certificate("", true, 10));
+    let finding = single_finding(|report| report.details.certificates[0] = certificate("", true, 10));
     assert_finding(&finding, Kind::CertificateExpiry, Severity::Warning, &["n1"], &["the certificate expires in 10d"]);
     let authority = only(examine_with(|queries| {
-        queries.iter_mut().for_each(|query| report(query).certificates[1] = certificate("CN=authority", false, 1));
+        queries
+            .iter_mut()
+            .for_each(|query| report(query).details.certificates[1] = certificate("CN=authority", false, 1));
     }));
     let fragments = ["in the chain of n1, n2 and n3", "CN=authority", "renew"];
     assert_finding(&authority, Kind::CertificateExpiry, Severity::Critical, &["n1", "n2", "n3"], &fragments);
@@ -424,45 +417,45 @@ fn certificate_expiry_anywhere_in_chain() {
 
 #[test]
 fn unhealthy_storage() {
-    let state = |health: &'static str, reason: &'static str| {
+    let state = |health: StorageHealth, reason: &'static str| {
         move |report: &mut NodeReport| {
-            (report.storage.health, report.storage.reason) = (health.to_owned(), reason.to_owned());
+            (report.storage.health, report.storage.reason) = (health, reason.to_owned());
             // The storage problem also makes the node not ready. That must not produce a second finding.
-            report.not_ready.push(format!("storage takes no writes: {reason}"));
+            report.not_ready.push(NotReady::new(NotReadyCause::Other, format!("storage takes no writes: {reason}")));
         }
     };
-    let full = single_finding(state("read-only", "No space left on device"));
+    let full = single_finding(state(StorageHealth::ReadOnly, "No space left on device"));
     assert_finding(&full, Kind::StorageUnhealthy, Severity::Critical, &["n1"], &["rejects writes", "No space left"]);
     assert_finding(
-        &single_finding(state("down", "x")),
+        &single_finding(state(StorageHealth::Down, "x")),
         Kind::StorageUnhealthy,
         Severity::Critical,
         &["n1"],
         &["is down"],
     );
     assert_finding(
-        &single_finding(state("losing-data", "evicts")),
+        &single_finding(state(StorageHealth::LosingData, "evicts")),
         Kind::RedisLosesData,
         Severity::Critical,
         &["n1"],
         &["evicts"],
     );
-    let corrupt = single_finding(|report| report.storage.corrupt = 3);
+    let corrupt = single_finding(|report| report.details.corrupt_records = 3);
     assert_finding(&corrupt, Kind::StorageUnhealthy, Severity::Critical, &["n1"], &["3 records failed their checksum"]);
-    let risk = ("persistence is off".to_owned(), "set appendonly yes".to_owned());
-    let redis = single_finding(|report| report.storage.risks.push(risk));
+    let risk = StorageAlert::new(AlertKind::MayLoseData, "persistence is off", "set appendonly yes");
+    let redis = single_finding(|report| report.details.storage_alerts.push(risk));
     assert_finding(&redis, Kind::RedisLosesData, Severity::Warning, &["n1"], &["persistence is off", "appendonly yes"]);
-    let filling = single_finding(|report| report.disk = Some(DiskSpace { free: 9 << 30, total: 100 << 30 }));
+    let filling = single_finding(|report| report.details.disk = Some(DiskSpace { free: 9 << 30, total: 100 << 30 }));
     assert_finding(&filling, Kind::DiskAlmostFull, Severity::Warning, &["n1"], &["9.0 GiB of 100.0 GiB are free"]);
     assert_eq!(
-        single_finding(|report| report.disk = Some(DiskSpace { free: 1, total: 100 })).severity,
+        single_finding(|report| report.details.disk = Some(DiskSpace { free: 1, total: 100 })).severity,
         Severity::Critical
     );
 }
 
 #[test]
 fn low_open_file_limit() {
-    let few = single_finding(|report| report.files = Some(OpenFiles { open: 50, limit: 1_024 }));
+    let few = single_finding(|report| report.details.files = Some(OpenFiles { open: 50, limit: 1_024 }));
     assert_finding(
         &few,
         Kind::OpenFileLimit,
@@ -470,7 +463,7 @@ fn low_open_file_limit() {
         &["n1"],
         &["50 files are open, and the limit is 1024", "LimitNOFILE"],
     );
-    let used = single_finding(|report| report.files = Some(OpenFiles { open: 60_000, limit: 65_536 }));
+    let used = single_finding(|report| report.details.files = Some(OpenFiles { open: 60_000, limit: 65_536 }));
     assert_eq!(used.kind, Kind::OpenFileLimit);
 }
 
@@ -479,20 +472,20 @@ fn differing_settings_name_the_minority() {
     let r = |value: &str| ("namespaces.default.r".to_owned(), value.to_owned());
     let finding = only(examine_with(|queries| {
         for (query, value) in queries.iter_mut().zip(["quorum", "one", "quorum"]) {
-            report(query).settings.push(r(value));
+            report(query).details.settings.push(r(value));
         }
     }));
     let fragments = ["namespaces.default.r differs", "one on n2, and quorum on n1 and n3"];
     assert_finding(&finding, Kind::SettingsDiffer, Severity::Warning, &["n2"], &fragments);
-    let more = single_finding(|report| report.settings.push(r("one")));
+    let more = single_finding(|report| report.details.settings.push(r("one")));
     assert_finding(&more, Kind::SettingsDiffer, Severity::Warning, &["n1"], &["not set on n2 and n3"]);
 }
 
 #[test]
 fn diverged_replicas_are_reported_once() {
     let finding = single_finding(|report| {
-        report.repair.rejected = vec![(name("n2"), 3)];
-        report.repair.stuck = vec![(name("n2"), 3)];
+        report.details.repair.rejected = vec![(name("n2"), 3)];
+        report.details.repair.stuck = vec![(name("n2"), 3)];
     });
     assert_finding(
         &finding,
@@ -501,14 +494,14 @@ fn diverged_replicas_are_reported_once() {
         &["n1", "n2"],
         &["3 with n2", "rejects the other's records"],
     );
-    let stuck = single_finding(|report| report.repair.stuck = vec![(name("n3"), 2)]);
+    let stuck = single_finding(|report| report.details.repair.stuck = vec![(name("n3"), 2)]);
     assert_finding(&stuck, Kind::ReplicasDiffer, Severity::Warning, &["n1", "n3"], &["2 with n3", "dynamomini repair"]);
 }
 
 #[test]
 fn too_many_siblings() {
     let warning = SiblingWarning { namespace: "carts".to_owned(), siblings: 20, ago_ms: 5_000 };
-    let finding = single_finding(|report| report.siblings = Some(warning));
+    let finding = single_finding(|report| report.details.siblings = Some(warning));
     assert_finding(
         &finding,
         Kind::TooManySiblings,
@@ -520,17 +513,18 @@ fn too_many_siblings() {
 
 #[test]
 fn unready_node_reports_reason() {
-    let finding =
-        single_finding(|report| report.not_ready.push("the node answers no reads until it has caught up".to_owned()));
+    let finding = single_finding(|report| {
+        report.not_ready.push(NotReady::new(NotReadyCause::Other, "the node answers no reads until it has caught up"))
+    });
     assert_finding(&finding, Kind::NotReady, Severity::Critical, &["n1"], &["caught up"]);
 }
 
 #[test]
 fn findings_are_sorted_by_severity() {
     let findings = examine_with(|queries| {
-        report(&mut queries[0]).files = Some(OpenFiles { open: 1, limit: 100 });
-        report(&mut queries[1]).disk = Some(DiskSpace { free: 0, total: 100 });
-        report(&mut queries[2]).storage.health = "slow".to_owned();
+        report(&mut queries[0]).details.files = Some(OpenFiles { open: 1, limit: 100 });
+        report(&mut queries[1]).details.disk = Some(DiskSpace { free: 0, total: 100 });
+        report(&mut queries[2]).storage.health = StorageHealth::Slow;
     });
     let kinds: Vec<Kind> = findings.iter().map(|finding| finding.kind).collect();
     assert_eq!(kinds, [Kind::DiskAlmostFull, Kind::StorageUnhealthy, Kind::OpenFileLimit]);
@@ -550,9 +544,9 @@ fn long_node_lists_are_truncated() {
 fn blocked_tombstones_are_one_finding_with_counts_and_reason() {
     let finding = only(examine_with(|queries| {
         for (query, tombstones) in queries.iter_mut().zip([70, 80]) {
-            report(query).gc = GcReport { tombstones, blocked: Some("n3 is down".to_owned()) };
+            report(query).details.gc = GcReport { tombstones, blocked: Some("n3 is down".to_owned()) };
         }
-        report(&mut queries[2]).gc = GcReport { tombstones: 90, blocked: None };
+        report(&mut queries[2]).details.gc = GcReport { tombstones: 90, blocked: None };
     }));
     assert_eq!((finding.kind, finding.nodes), (Kind::TombstonesBlocked, vec![name("n1"), name("n2")]));
     assert_eq!(finding.summary, "tombstones cannot be removed: n3 is down");
@@ -563,7 +557,7 @@ fn blocked_tombstones_are_one_finding_with_counts_and_reason() {
 fn blocked_tombstones_name_the_node_whose_memory_ends_first() {
     let finding = only(examine_with(|queries| {
         for (query, hours) in queries.iter_mut().zip([9, 5]) {
-            report(query).gc = GcReport { tombstones: 70, blocked: Some("n3 is down".to_owned()) };
+            report(query).details.gc = GcReport { tombstones: 70, blocked: Some("n3 is down".to_owned()) };
             report(query).details.memory_lasts_ms = Some(hours * 3_600_000);
         }
     }));
@@ -574,9 +568,9 @@ fn blocked_tombstones_name_the_node_whose_memory_ends_first() {
 fn out_of_date_member_is_taken_from_the_newest_catalog() {
     let findings = |version| {
         examine_with(|queries| {
-            report(&mut queries[0]).details.catalog_version = Some(5);
-            report(&mut queries[1]).details.catalog_version = Some(version);
-            report(&mut queries[1]).details.out_of_date = Some((name("n3"), false));
+            report(&mut queries[0]).catalog_version = Some(5);
+            report(&mut queries[1]).catalog_version = Some(version);
+            report(&mut queries[1]).out_of_date = Some(OutOfDateMember { name: name("n3"), is_returning: false });
         })
     };
     let finding = only(findings(6));
@@ -605,10 +599,11 @@ fn findings_before_and_after_a_member_is_out_of_date() {
     let findings = |is_out_of_date: bool| {
         examine_with(|queries| {
             queries[2].report = Err("no response".to_owned());
-            report(&mut queries[0]).tasks.push(settling.clone());
+            report(&mut queries[0]).details.tasks.push(settling.clone());
             for query in &mut queries[..2] {
                 report(query).peers.push(unreached("n3", MemberState::Failed));
-                report(query).details.out_of_date = is_out_of_date.then(|| (name("n3"), false));
+                report(query).out_of_date =
+                    is_out_of_date.then(|| OutOfDateMember { name: name("n3"), is_returning: false });
             }
         })
     };
@@ -626,28 +621,27 @@ fn findings_before_and_after_a_member_is_out_of_date() {
 #[test]
 fn failing_job_is_reported_unless_explained() {
     let [job, step, error] = ["hints", "read hints", "corrupt"].map(str::to_owned);
-    let failing = FailingJob { job, step, attempts: 9, duration_ms: 90_000, error };
+    let failing = FailingJob { job, step, subject: String::new(), attempts: 9, duration_ms: 90_000, error };
     let finding = single_finding(|report| report.details.failing_jobs.push(failing.clone()));
     assert_eq!(finding.summary, "the background job `hints` of n1 keeps failing");
     assert!(finding.evidence.starts_with("failed to read hints 9 times") && finding.evidence.ends_with(": corrupt"));
 
     let finding = single_finding(|report| {
         report.details.failing_jobs.push(failing);
-        report.storage.health = "down".to_owned();
+        report.storage.health = StorageHealth::Down;
     });
     assert_eq!(finding.kind, Kind::StorageUnhealthy);
 }
 
 #[test]
 fn storage_alerts_have_their_own_findings() {
-    use dynamomini_wire::examine::StorageAlert;
-
     for (alert, expected) in [
-        (StorageAlert::MemoryLow, (Kind::MemoryLow, Severity::Warning)),
-        (StorageAlert::OutOfMemory, (Kind::MemoryLow, Severity::Critical)),
-        (StorageAlert::RecordsLost, (Kind::RecordsLost, Severity::Critical)),
+        (AlertKind::MemoryLow, (Kind::MemoryLow, Severity::Warning)),
+        (AlertKind::OutOfMemory, (Kind::MemoryLow, Severity::Critical)),
+        (AlertKind::RecordsLost, (Kind::RecordsLost, Severity::Critical)),
     ] {
-        let finding = single_finding(|report| report.storage.risks.push((alert.encode("details"), "fix".to_owned())));
+        let finding =
+            single_finding(|report| report.details.storage_alerts.push(StorageAlert::new(alert, "details", "fix")));
         assert_eq!(((finding.kind, finding.severity), finding.evidence.as_str()), (expected, "details"));
     }
 }
@@ -694,7 +688,7 @@ fn two_sites() -> (ClusterView, Vec<QueryResult>) {
         layout: Layout::default(),
     };
     let mut queries = Vec::from(nodes.map(healthy));
-    report(&mut queries[0]).details.accepted_findings = vec!["site_holds_majority".to_owned(), "no_quorum".to_owned()];
+    report(&mut queries[0]).accepted_findings = vec!["site_holds_majority".to_owned(), "no_quorum".to_owned()];
     (ClusterView::new(info.with_initial_layout()).unwrap(), queries)
 }
 
@@ -743,19 +737,19 @@ fn dead_member_is_reported_during_a_cut() {
 #[test]
 fn cut_hides_only_the_job_failures_that_it_explains() {
     let id = |node| ClusterHash::node_id(&name(node));
-    for (step, is_reported) in [
-        ("write a checkpoint".to_owned(), true),
-        (format!("read hints ({})", id("n4")), true),
-        (format!("deliver a hint ({})", id("n2")), true),
-        (format!("deliver a hint ({})", id("n4")), false),
-        (format!("synchronize a partition (partition 3 with {})", id("n5")), false),
-        ("make a member enforce the layout (n6)".to_owned(), false),
-        ("complete a garbage collection round".to_owned(), false),
+    for (step, subject, is_reported) in [
+        ("write a checkpoint", String::new(), true),
+        ("read hints", id("n4").to_string(), true),
+        ("deliver a hint", id("n2").to_string(), true),
+        ("deliver a hint", id("n4").to_string(), false),
+        ("synchronize a partition", format!("partition 3 with {}", id("n5")), false),
+        ("make a member enforce the layout", "n6".to_owned(), false),
+        ("complete a garbage collection round", String::new(), false),
     ] {
         let (view, mut queries) = two_sites();
         cut(&mut queries, &[0, 1, 2], &[3, 4, 5]);
         let [job, error] = ["job", "error"].map(str::to_owned);
-        let failing = FailingJob { job, step: step.clone(), attempts: 9, duration_ms: 90_000, error };
+        let failing = FailingJob { job, step: step.to_owned(), subject, attempts: 9, duration_ms: 90_000, error };
         report(&mut queries[0]).details.failing_jobs.push(failing);
         let findings = diagnose(&view, &queries).findings;
         assert_eq!(findings.iter().any(|finding| finding.kind == Kind::JobFailing), is_reported, "{step}");
@@ -788,120 +782,30 @@ fn missed_namespace_change_is_no_difference_in_settings() {
     let findings = |version_of_n3| {
         examine_with(|queries| {
             for (query, version) in queries.iter_mut().zip([2, 2, version_of_n3]) {
-                report(query).details.catalog_version = Some(version);
+                report(query).catalog_version = Some(version);
             }
-            report(&mut queries[2]).settings.push(("namespaces.dropped.r".to_owned(), "one".to_owned()));
+            report(&mut queries[2]).details.settings.push(("namespaces.dropped.r".to_owned(), "one".to_owned()));
         })
     };
     assert_eq!(findings(1), []);
     assert_eq!(only(findings(2)).kind, Kind::SettingsDiffer);
 }
 
-/// Examines the cluster of `two_sites` through statuses. No connection works between the members in `isolated` and the
-/// rest. The members in `failed` are down in gossip, and the members in `silent` do not respond.
-fn examine_statuses(isolated: &[&str], failed: &[&str], silent: &[&str]) -> Examination {
-    examine_statuses_with("down: timed out", isolated, failed, silent)
-}
-
-/// Like `examine_statuses`, with the given state for the connections that do not work.
-fn examine_statuses_with(down_state: &str, isolated: &[&str], failed: &[&str], silent: &[&str]) -> Examination {
-    let (view, _) = two_sites();
-    let members = &view.info().members;
-    let status = |node: &NodeName| {
-        let peer = |peer: &MemberInfo| {
-            let is_up = isolated.contains(&node.as_str()) == isolated.contains(&peer.name.as_str());
-            let state = if is_up { "up" } else { down_state }.to_owned();
-            PeerStatus { name: peer.name.clone(), quic: format!("{}:7400", peer.name), state, rtt_us: None }
-        };
-        NodeStatus {
-            node: node.clone(),
-            version: "0.2.0".to_owned(),
-            uptime_s: 5_000,
-            engine: "memory".to_owned(),
-            epoch: Epoch(1),
-            health: "ok".to_owned(),
-            keys: 0,
-            bytes: 1,
-            hints: 0,
-            peers: members.iter().filter(|member| member.name != *node).map(peer).collect(),
-            counters: Vec::new(),
-            gossip: String::new(),
-            process: None,
-            connections: 0,
-            in_flight: 0,
-            not_ready: Vec::new(),
-            requests: Vec::new(),
-            storage: Vec::new(),
-            sync: Default::default(),
-            hints_for: Vec::new(),
-            hints_counted: true,
-            layout: Default::default(),
-        }
-    };
-    let gossip = |node: &&str| MemberStatus {
-        name: name(node),
-        state: MemberState::Failed,
-        since_ms: 60_000,
-        ownership: String::new(),
-        quic: String::new(),
-        gossip: String::new(),
-        zone: String::new(),
-        weight: 100,
-        storage: String::new(),
-        software: String::new(),
-        protocol: 3,
-        rtt_us: None,
-        clock_offset_ms: None,
-        certificate_expires_s: 0,
-        config: 0,
-        incarnation: 0,
-        admin: None,
-    };
-    let response = |member: &MemberInfo| match silent.contains(&member.name.as_str()) {
-        true => (member.clone(), Err("no response".to_owned())),
-        false => (member.clone(), Ok(status(&member.name))),
-    };
-    let responses: Vec<_> = members.iter().map(response).collect();
-    let gossip: Vec<_> = failed.iter().map(gossip).collect();
-    let mut examination = Examination::new(&view, partial_reports(&responses, &gossip));
-    examination.diagnosis.findings.retain(|finding| finding.kind != Kind::SiteHoldsMajority);
-    examination
-}
-
-#[test]
-fn statuses_show_the_same_cut_as_health_reports() {
-    let (view, mut queries) = two_sites();
-    cut(&mut queries, &[0, 1, 2], &[3, 4, 5]);
-    let mut expected = only(diagnose(&view, &queries).findings);
-    let west = ["n4", "n5", "n6"];
-
-    // A status has no duration for a connection failure, so the duration comes from gossip or is unknown.
-    expected.evidence = expected.evidence.replace("3m 0s", "1m 0s");
-    assert_eq!(only(examine_statuses(&west, &west, &[]).diagnosis.findings), expected);
-    expected.evidence = expected.evidence.replace("1m 0s", "an unknown time");
-    assert_eq!(only(examine_statuses(&west, &[], &[]).diagnosis.findings), expected);
-
-    let from_east = examine_statuses(&west, &west, &west);
-    assert_eq!([from_east.state(&name("n1")), from_east.state(&name("n4"))], ["up", "unreachable"]);
-    assert_eq!(only(from_east.diagnosis.findings).summary, "site west is unreachable from site east");
-}
-
 #[test]
 fn silent_member_is_down_only_if_its_peers_agree() {
-    assert_eq!(examine_statuses(&[], &[], &[]).diagnosis.findings, []);
-    let n6 = ["n6"];
-    assert_eq!(examine_statuses(&[], &[], &n6).state(&name("n6")), "unreachable");
-    assert_eq!(examine_statuses(&n6, &[], &n6).state(&name("n6")), "unreachable");
-    assert_eq!(examine_statuses(&n6, &n6, &n6).state(&name("n6")), "down");
-}
-
-#[test]
-fn statuses_show_the_out_of_date_member() {
-    let n6 = ["n6"];
-    let state = format!("down: timed out{}", PeerStatus::OUT_OF_DATE_SUFFIX);
-    let findings = examine_statuses_with(&state, &n6, &n6, &n6).diagnosis.findings;
-    assert!(findings.iter().any(|finding| finding.summary == "n6 is out of date after a long absence"), "{findings:?}");
-    assert!(findings.iter().all(|finding| !finding.evidence.contains("(out of date)")), "{findings:?}");
+    let state = |seen_as: Option<MemberState>| {
+        let (view, mut queries) = two_sites();
+        queries[5].report = Err("no response".to_owned());
+        for query in &mut queries[..5] {
+            report(query).peers.extend(seen_as.map(|state| recently(unreached("n6", state))));
+        }
+        let examination = Examination::new(&view, queries);
+        assert_eq!(examination.state(&name("n1")), "up");
+        examination.state(&name("n6")).to_owned()
+    };
+    assert_eq!(state(None), "unreachable");
+    assert_eq!(state(Some(MemberState::Alive)), "unreachable");
+    assert_eq!(state(Some(MemberState::Failed)), "down");
 }
 
 #[test]
@@ -927,7 +831,7 @@ fn tombstones_that_displace_a_cache_are_reported() {
     let examine_node = |cache_keys: Option<u64>, records: u64| {
         examine_with(|queries| {
             let first = report(&mut queries[0]);
-            first.gc.tombstones = 500_000;
+            first.details.gc.tombstones = 500_000;
             first.storage.keys = records;
             first.details.cache_keys_in_shortage = cache_keys;
         })
@@ -1038,8 +942,8 @@ fn node_is_safe_to_stop_only_while_the_others_are_a_quorum() {
 
     let problems: [Change<'_>; 4] = [
         &|queries| queries[2].report = Err("timed out".to_owned()),
-        &|queries| report(&mut queries[2]).not_ready.push("the node is starting".to_owned()),
-        &|queries| report(&mut queries[2]).storage.health = "catching-up".to_owned(),
+        &|queries| report(&mut queries[2]).not_ready.push(NotReady::new(NotReadyCause::Other, "the node is starting")),
+        &|queries| report(&mut queries[2]).storage.health = StorageHealth::CatchingUp,
         &|queries| report(&mut queries[1]).peers.push(unreached("n3", MemberState::Alive)),
     ];
     for problem in problems {

@@ -31,7 +31,7 @@ use crate::admission::Overload;
 use crate::audit::AuditOutcome;
 use crate::core::Core;
 use crate::rate_limit::{RateLimiter, Resource, Scope};
-use crate::{examine, readiness, status};
+use crate::{examine, readiness};
 
 /// Reads all metrics.
 pub(crate) async fn read(core: &Arc<Core>) -> Vec<Family> {
@@ -65,7 +65,7 @@ pub(crate) async fn read(core: &Arc<Core>) -> Vec<Family> {
 fn node_info(core: &Core) -> Vec<Family> {
     let build = Family::new("dynamomini_build_info", "Always 1; the labels give the version and the storage engine.");
     let labels = [("version", env!("CARGO_PKG_VERSION")), ("engine", core.replica.engine_name())];
-    let ready = u64::from(readiness::not_ready_reasons(core).is_empty());
+    let ready = u64::from(readiness::not_ready(core).is_empty());
 
     let mut families = vec![
         build.with(labels, Value::Gauge(1.0)),
@@ -208,7 +208,7 @@ fn quotas(base: &NodeHandles) -> [Family; 4] {
 
 /// Returns the metrics for the layout and any ownership change in progress.
 fn layout(core: &Core) -> Vec<Family> {
-    let layout_status = status::layout(core);
+    let layout_status = examine::layout(core);
     let current_stage = layout_status.change.as_ref().map_or("settled", |change| change.stage.as_str());
     let help = "1 for the current stage of the ownership change, 0 for the other stages.";
     let stages = std::iter::once("settled").chain(LayoutStage::ALL.map(LayoutStage::as_str));
@@ -239,7 +239,7 @@ fn site_lag(core: &Core) -> impl Iterator<Item = Family> {
         Family::new("dynamomini_site_lag_writes", "Writes that this node has not yet delivered to another site.");
     let help = "Age of the oldest write that another site may lack, or 0 if there is none.";
     let mut seconds = Family::new("dynamomini_site_lag_seconds", help);
-    for lag in status::site_lag(core) {
+    for lag in examine::site_lag(core) {
         let labels = [("site", lag.site.as_str())];
         writes = writes.with(labels, Value::Gauge(lag.writes as f64));
         seconds = seconds.with(labels, Value::Gauge(lag.oldest_ms as f64 / 1e3));
@@ -374,7 +374,7 @@ fn peers(base: &NodeHandles) -> Vec<Family> {
     let mut rtt = Family::new("dynamomini_peer_rtt_seconds", "Round-trip time to a peer, while connected.");
     for peer in base.peers.status(&view) {
         let labels = [("peer", peer.name.as_str())];
-        up = up.with(labels, Value::Gauge(f64::from(u8::from(peer.state == "up"))));
+        up = up.with(labels, Value::Gauge(f64::from(u8::from(peer.is_up()))));
         if let Some(micros) = peer.rtt_us {
             rtt = rtt.with(labels, Value::Gauge(micros as f64 / 1e6));
         }

@@ -12,6 +12,7 @@ use dynamomini_placement::view::ClusterView;
 use dynamomini_repair::recovery;
 use dynamomini_storage::Health;
 use dynamomini_transport::ChainLink;
+use dynamomini_wire::examine::{NotReady, NotReadyCause};
 use dynamomini_wire::status::CONVERSION_PENDING;
 
 use crate::core::Core;
@@ -20,21 +21,30 @@ use crate::core::Core;
 const REASONS_MAX: usize = 8;
 
 /// Returns the reasons why this node is not ready, or nothing if it is ready.
-pub(crate) fn not_ready_reasons(core: &Core) -> Vec<String> {
+pub(crate) fn not_ready(core: &Core) -> Vec<NotReady> {
     let view = core.view();
     // A node with a full disk still serves reads and deletes, and forwards other writes.
     let writable = || view.others().filter(|node| core.peer(*node).accepts(Access::Write)).count();
     reasons(core, || 2 * writable() > view.members().len(), isolation(core, &view))
 }
 
+/// Like [`not_ready`], but returns only the descriptions.
+pub(crate) fn not_ready_reasons(core: &Core) -> Vec<String> {
+    texts(not_ready(core))
+}
+
 /// Returns the reasons why this node cannot serve all requests of a namespace, or `None` if the namespace does not exist.
 pub(crate) fn namespace_not_ready_reasons(core: &Core, namespace: &Namespace) -> Option<Vec<String>> {
     let view = core.view();
     view.policy(namespace)?;
-    Some(reasons(core, || true, Vec::from_iter(quorum_problem(core, &view, namespace))))
+    Some(texts(reasons(core, || true, Vec::from_iter(quorum_problem(core, &view, namespace)))))
 }
 
-fn reasons(core: &Core, needs_space: impl Fn() -> bool, quorum_problems: Vec<String>) -> Vec<String> {
+fn texts(reasons: Vec<NotReady>) -> Vec<String> {
+    reasons.into_iter().map(|reason| reason.text).collect()
+}
+
+fn reasons(core: &Core, needs_space: impl Fn() -> bool, quorum_problems: Vec<String>) -> Vec<NotReady> {
     let base = &core.base;
     let mut reasons = Vec::from_iter(core.exclusion.get().map(|exclusion| exclusion.to_string()));
     if base.env.is_stopping() {
@@ -53,10 +63,13 @@ fn reasons(core: &Core, needs_space: impl Fn() -> bool, quorum_problems: Vec<Str
 
     reasons.extend(base.peers.endpoint().chain().iter().find_map(|link| certificate_problem(link, base.env.host_ms())));
     reasons.extend(clock_problem(base.env.host_ms(), base.env.wall_ms()));
-    reasons.extend(
-        core.atomic.unconverted(&core.view()).next().map(|name| format!("namespace {name} {CONVERSION_PENDING}")),
-    );
-    reasons.extend(quorum_problems);
+
+    let other = |text: String| NotReady::new(NotReadyCause::Other, text);
+    let mut reasons: Vec<NotReady> = reasons.into_iter().map(other).collect();
+    if let Some(name) = core.atomic.unconverted(&core.view()).next() {
+        reasons.push(NotReady::new(NotReadyCause::Conversion, format!("namespace {name} {CONVERSION_PENDING}")));
+    }
+    reasons.extend(quorum_problems.into_iter().map(other));
     // A quorum problem comes first because it names the connection error, but it must not crowd out the last reason.
     reasons.truncate(REASONS_MAX - 1);
     reasons.extend(recovery::not_ready_reason(&core.repairer));

@@ -1,12 +1,10 @@
 //! Caches the reports collected from all members. Concurrent callers share one round of requests.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 pub use dynamomini_doctor::Examination;
-use dynamomini_model::types::NodeName;
-use dynamomini_wire::examine::{NodeLoad, TrafficInterval};
+use dynamomini_wire::examine::TrafficInterval;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -22,7 +20,6 @@ pub struct Activity {
 pub(crate) struct ReportCache {
     pub(super) examined: Cached<Examination>,
     pub(super) activity: Cached<Activity>,
-    pub(super) loads: Cached<BTreeMap<NodeName, NodeLoad>>,
 }
 
 /// A cached value. Only one caller at a time can refresh it.

@@ -4,7 +4,9 @@
 //! followed by a list of tagged fields. A receiver ignores the tags that it does not know, and a missing field has its
 //! default value.
 //!
-//! To add a field, declare it with `#[serde(skip)]` and list it with a new tag in [`Message::visit`].
+//! To add a field, declare it with `#[serde(skip)]` and list it in [`Message::visit`]. A field of an administrative
+//! message needs only a name. A field on the request path gets a new tag, which is cheaper. A message that is
+//! [`Named`] as a whole needs neither.
 
 use std::sync::Arc;
 
@@ -20,6 +22,7 @@ use crate::consensus::{Applied, Prepared};
 use crate::error::ServeError;
 use crate::examine::{ExamineReply, ExplainedOutcome};
 use crate::layout::{LayoutReply, LayoutRequest, Update};
+use crate::named::Named;
 use crate::relay::Payload;
 use crate::rpc::{Reply, Request, Traced};
 
@@ -60,12 +63,8 @@ const DETAILS_CLIENT_CERTIFICATES: u16 = 55;
 const BUNDLE_TERM: u16 = 56;
 const ACCEPT_DELTA: u16 = 57;
 const GET_SLOPPY: u16 = 70;
-const CATALOG_CHOICES: u16 = 71;
-const SETTINGS_DISCARD_SIBLINGS: u16 = 72;
-const DETAILS_UNCHOSEN_COPIES: u16 = 73;
-const REDIS_MAPPING: u16 = 74;
-const LACKS_REDIS_MAPPING: u16 = 75;
-const REDIS_DATABASES: u16 = 76;
+/// The tag of all fields that are identified by a name.
+const NAMED: u16 = 71;
 
 /// An optional field with a value other than its default.
 #[derive(Debug, Serialize, Deserialize)]
@@ -93,6 +92,26 @@ impl Fields {
             self.list.extend((*value != T::default()).then(|| Field { tag, item, value: blob::encode(value) }));
         } else if let Ok(index) = self.list.binary_search_by_key(&(tag, item), |field| (field.tag, field.item)) {
             *value = blob::decode(&self.list[index].value.0)?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::field`], for a field that has a name instead of a tag. The value is [`Named`], so it can gain fields.
+    fn named<T>(&mut self, name: &str, value: &mut T) -> Result<(), postcard::Error>
+    where
+        T: Default + PartialEq + Serialize + DeserializeOwned,
+    {
+        if !self.is_decoding {
+            if *value != T::default() {
+                self.list.push(Field { tag: NAMED, item: 0, value: blob::encode(&(name, Named(&*value))) });
+            }
+            return Ok(());
+        }
+        for field in self.list.iter().filter(|field| field.tag == NAMED) {
+            let (received, rest): (String, _) = blob::decode_prefix(&field.value.0)?;
+            if received == name {
+                *value = blob::decode::<Named<T>>(&rest)?.0;
+            }
         }
         Ok(())
     }
@@ -138,7 +157,7 @@ impl Fields {
             Arc::make_mut(catalog).out_of_date = out_of_date;
         }
         let mut choices = catalog.choices.clone();
-        self.field(CATALOG_CHOICES, 0, &mut choices)?;
+        self.named("choices", &mut choices)?;
         if choices != catalog.choices {
             Arc::make_mut(catalog).choices = choices;
         }
@@ -192,7 +211,7 @@ impl Message for Traced {
                 fields.field(SETTINGS_MAX_KEYS, 0, &mut settings.max_keys)?;
                 fields.field(SETTINGS_MAX_BYTES, 0, &mut settings.max_bytes)?;
                 fields.field(SETTINGS_ATOMIC, 0, &mut settings.atomic)?;
-                fields.field(SETTINGS_DISCARD_SIBLINGS, 0, &mut settings.discard_siblings)?;
+                fields.named("discard_siblings", &mut settings.discard_siblings)?;
                 fields.field(SETTINGS_EVICTION, 0, &mut settings.eviction)
             }
             request => request.as_write_mut().map_or(Ok(()), |put| fields.field(PUT_ATTEMPT, 0, &mut put.attempt)),
@@ -214,12 +233,12 @@ impl Message for Reply {
                 fields.catalog(catalog)
             }
             Self::Checkpoint(seen) => {
-                fields.field(REDIS_MAPPING, 0, &mut seen.redis_mapping)?;
-                fields.field(LACKS_REDIS_MAPPING, 0, &mut seen.lacks_redis_mapping)
+                fields.named("redis_mapping", &mut seen.redis_mapping)?;
+                fields.named("lacks_redis_mapping", &mut seen.lacks_redis_mapping)
             }
             Self::Catalog(CatalogReply::Namespaces(report)) => {
-                fields.field(REDIS_DATABASES, 0, &mut report.redis_databases)?;
-                fields.field(LACKS_REDIS_MAPPING, 0, &mut report.lacks_redis_mapping)?;
+                fields.named("redis_databases", &mut report.redis_databases)?;
+                fields.named("lacks_redis_mapping", &mut report.lacks_redis_mapping)?;
                 report.namespaces.iter_mut().enumerate().try_for_each(|(item, info)| {
                     fields.field(NAMESPACE_QUOTA, item, &mut info.quota)?;
                     fields.field(NAMESPACE_ATOMIC, item, &mut info.is_atomic)?;
@@ -229,7 +248,7 @@ impl Message for Reply {
             Self::Examined(ExamineReply::Node(report)) => {
                 for (item, peer) in report.peers.iter_mut().enumerate() {
                     if let Some(failure) = &mut peer.connect_failure {
-                        fields.field(CONNECT_FAILURE_CAUSE, item, &mut failure.reported_cause)?;
+                        fields.field(CONNECT_FAILURE_CAUSE, item, &mut failure.cause)?;
                     }
                 }
                 Ok(())
@@ -242,7 +261,6 @@ impl Message for Reply {
                 fields.field(DETAILS_LINKS, 0, &mut details.links)?;
                 fields.field(DETAILS_CLIENT_CERTIFICATES, 0, &mut details.client_certificates)?;
                 fields.field(DETAILS_HELD_JOINS, 0, &mut details.held_joins)?;
-                fields.field(DETAILS_UNCHOSEN_COPIES, 0, &mut details.unchosen_copies)?;
                 fields.field(DETAILS_TIGHT_QUOTAS, 0, &mut details.tight_quotas)
             }
             Self::Examined(ExamineReply::Key(state)) => {
@@ -405,6 +423,23 @@ mod tests {
         for trailer in [&[][..], &[1, 15, 0, 3, 1, 1, 99]] {
             assert_eq!(decode::<Reply>(&frame(&reply, trailer)).unwrap(), reply);
         }
+    }
+
+    #[test]
+    fn named_fields_are_found_by_name() {
+        let mut fields = Fields { list: Vec::new(), is_decoding: false };
+        fields.named("unknown", &mut "x".to_owned()).unwrap();
+        fields.named("count", &mut 7_u64).unwrap();
+        fields.named("missing", &mut 0_u64).unwrap();
+        assert_eq!(fields.list.len(), 2, "a default is not sent");
+
+        fields.is_decoding = true;
+        for (name, expected) in [("count", 7), ("missing", 0)] {
+            let mut value = 0_u64;
+            fields.named(name, &mut value).unwrap();
+            assert_eq!(value, expected);
+        }
+        assert!(fields.named("unknown", &mut 0_u64).is_err(), "a value of another type is rejected");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The status report that a node returns to clients.
+//! The public status of a node, which is derived from its [report](crate::examine::NodeReport).
 //!
 //! The compatibility rules in [`crate::rpc`] apply.
 
@@ -13,10 +13,10 @@ use crate::hints::HintsFor;
 use crate::sync::SyncStatus;
 
 /// The beginning of the entry in [`NodeStatus::not_ready`] of a node that is comparing its store with what the other
-/// members remember. Released clients search for this phrase, so it is part of the protocol.
+/// members remember. 0.5.0 searches for this phrase.
 pub const STARTUP_CHECK_PENDING: &str = "the startup check has not finished";
-/// The end of the reason why a node is not ready while a namespace of its configuration is becoming atomic. This
-/// phrase is part of the protocol too.
+/// The end of the reason why a node is not ready while a namespace of its configuration is becoming atomic. 0.5.0
+/// searches for this phrase too.
 pub const CONVERSION_PENDING: &str = "is not atomic yet";
 
 /// The status of a node.
@@ -44,7 +44,7 @@ pub struct NodeStatus {
     pub peers: Vec<PeerStatus>,
     /// Named counters since the node started.
     pub counters: Vec<(String, u64)>,
-    /// A short summary of the gossip membership, or `off` if gossip is disabled.
+    /// A short summary of the gossip membership, such as `3/3 alive`.
     pub gossip: String,
     /// The process's resource usage, if the operating system reports it.
     pub process: Option<ProcessUsage>,
@@ -74,16 +74,6 @@ impl NodeStatus {
     pub fn has_size(&self) -> bool {
         self.bytes > 0
     }
-
-    /// Checks whether the node is still comparing its store with what the other members remember.
-    pub fn is_startup_check_pending(&self) -> bool {
-        self.not_ready.iter().any(|reason| reason.starts_with(STARTUP_CHECK_PENDING))
-    }
-
-    /// Returns whether the node is waiting for a namespace to become atomic, as its configuration demands.
-    pub fn is_conversion_pending(&self) -> bool {
-        self.not_ready.iter().any(|reason| reason.ends_with(CONVERSION_PENDING))
-    }
 }
 
 /// A summary of a node's layout.
@@ -94,6 +84,7 @@ pub struct LayoutStatus {
     /// The ownership change in progress, if any.
     pub change: Option<ChangeStatus>,
     /// An empty list, which 0.5.0 expects at this position of the encoding.
+    #[serde(default)]
     padding: Vec<String>,
 }
 
@@ -156,9 +147,4 @@ pub struct PeerStatus {
 impl PeerStatus {
     /// The end of `state` for a peer that is down and out of date.
     pub const OUT_OF_DATE_SUFFIX: &str = " (out of date)";
-
-    /// Checks whether the peer is down and out of date.
-    pub fn is_out_of_date(&self) -> bool {
-        self.state.ends_with(Self::OUT_OF_DATE_SUFFIX)
-    }
 }

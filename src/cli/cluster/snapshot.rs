@@ -42,7 +42,7 @@ impl ClusterSnapshot {
         let mut observations = Observations::default();
         for (member, response) in reports {
             if let Ok(status) = response {
-                observations.bytes.insert(member.name.clone(), status.bytes);
+                observations.bytes.insert(member.name.clone(), status.storage.bytes);
                 observations.alive.insert(member.name);
             }
         }

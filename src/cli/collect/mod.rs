@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use dynamomini_client::{Client, ClientError, Unreachable};
 use dynamomini_common::env::Env;
-use dynamomini_doctor::{Examination, Kind, QueryResult, partial_reports, sees_all_members};
+use dynamomini_doctor::{Examination, Kind, QueryResult};
 use dynamomini_node::query_report;
 use dynamomini_placement::view::ClusterView;
 use dynamomini_wire::error::ServeError;
+use dynamomini_wire::examine::{NodeReport, ReportScope};
 use dynamomini_wire::gossip::MemberStatus;
 use dynamomini_wire::rpc::MemberInfo;
-use dynamomini_wire::status::NodeStatus;
 use futures_util::TryFutureExt;
 use futures_util::future::join_all;
 
@@ -24,8 +24,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same timeout for the commands that refresh their output.
 const QUICK_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// A member with its status, or with the error from requesting it.
-pub(crate) type StatusResponse = (MemberInfo, Result<NodeStatus, String>);
+/// A member with its report of the scope `Status`, or with the error from requesting it.
+pub(crate) type StatusResponse = (MemberInfo, Result<NodeReport, String>);
 
 /// Examines the cluster through the members' health reports, which only an administrator may request.
 pub(crate) async fn examine(env: &Env, client: &Client, timeout: Duration) -> Result<Examination, ClientError> {
@@ -36,8 +36,8 @@ pub(crate) async fn examine(env: &Env, client: &Client, timeout: Duration) -> Re
         }
     };
     let (view, mut reports) = query_members(client, timeout, async |member| {
-        let send = |request| within(timeout, client.examine(&member.name, request).inspect_err(note_forbidden));
-        query_report(env, member.name.clone(), send).await
+        let request = client.report(&member.name, ReportScope::Health).inspect_err(note_forbidden);
+        query_report(env, member.name.clone(), within(timeout, request)).await
     })
     .await;
     // A lack of permission says nothing about the health of the nodes, so it fails the whole command.
@@ -57,21 +57,29 @@ pub(crate) async fn examine_statuses(
     view: &ClusterView,
     responses: &[StatusResponse],
 ) -> Examination {
-    let is_connected =
-        |status: &NodeStatus| sees_all_members(status) && status.peers.iter().all(|peer| peer.state == "up");
-    let all_connected = responses.iter().all(|(_, response)| response.as_ref().is_ok_and(is_connected));
-    let members = if all_connected { Vec::new() } else { gossip_members(client, timeout).await };
-    let mut reports = partial_reports(responses, &members);
-    probe_processes(&members, &mut reports, QUICK_PROBE_TIMEOUT).await;
+    // These reports have no clock readings.
+    let query = |(member, report): &StatusResponse| QueryResult {
+        node: member.name.clone(),
+        report: report.clone(),
+        at_ms: 0,
+        uncertainty_ms: 0,
+        process: None,
+    };
+    let mut reports: Vec<QueryResult> = responses.iter().map(query).collect();
+    if reports.iter().any(|query| query.report.is_err()) {
+        probe_processes(&gossip_members(client, timeout).await, &mut reports, QUICK_PROBE_TIMEOUT).await;
+    }
     let mut examination = Examination::new(view, reports);
-    // This finding may be listed in `doctor.accepted`, and a node's status does not include that setting.
+    // This finding is about the design of the cluster, and not about its current state.
     examination.diagnosis.findings.retain(|finding| finding.kind != Kind::SiteHoldsMajority);
     examination
 }
 
 /// Requests the status of all members. Returns the responses with the view that lists those members.
 pub(crate) async fn statuses(client: &Client, timeout: Duration) -> (Arc<ClusterView>, Vec<StatusResponse>) {
-    let query = async |member: &MemberInfo| (member.clone(), within(timeout, client.status(&member.name)).await);
+    let query = async |member: &MemberInfo| {
+        (member.clone(), within(timeout, client.report(&member.name, ReportScope::Status)).await)
+    };
     query_members(client, timeout, query).await
 }
 

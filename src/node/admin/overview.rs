@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dynamomini_common::env::millis;
 use dynamomini_doctor::{QueryResult, is_lossy};
-use dynamomini_model::types::{Namespace, NamespacePolicy, NamespaceUsage, NodeName, Quota, RateLimit, Site, Zone};
-use dynamomini_wire::examine::{LinkReport, NodeLoad, NodeReport, TrafficInterval};
+use dynamomini_model::types::{Namespace, NamespacePolicy, NamespaceUsage, Quota, RateLimit, Site, Zone};
+use dynamomini_wire::examine::{LinkReport, NodeReport, TrafficInterval};
 use dynamomini_wire::gossip::{MemberStatus, MembersReport};
 use dynamomini_wire::tasks::{Task, TaskKind};
 use serde_json::{Value, json};
@@ -15,17 +15,16 @@ use crate::{Overview, Share};
 
 /// Builds the JSON object with all data that the page displays.
 pub(crate) fn object(overview: &Overview) -> Value {
-    let Overview { cluster, partitions, members, shares, examination, activity, loads, namespaces, atomic, quotas } =
-        overview;
+    let Overview { cluster, partitions, members, shares, examination, activity, namespaces, atomic, quotas } = overview;
     let reports: BTreeMap<&str, &QueryResult> =
         examination.reports.iter().map(|node_report| (node_report.node.as_str(), node_report)).collect();
     let shares_by_node: BTreeMap<&str, &Share> = shares.iter().map(|share| (share.node.as_str(), share)).collect();
     let member = |member: &MemberStatus| {
         let name = member.name.as_str();
-        self::member(member, reports.get(name).copied(), shares_by_node.get(name).copied(), loads.get(&member.name))
+        self::member(member, reports.get(name).copied(), shares_by_node.get(name).copied())
     };
     let health = report::health(&examination.diagnosis);
-    let site_links = site_links(members, &reports, loads);
+    let site_links = site_links(members, &reports);
     json!({
         "cluster": cluster,
         "node": members.node.as_str(),
@@ -49,19 +48,15 @@ fn site_of(member: &MemberStatus) -> Site {
 
 /// Describes how far each site is behind each other site, and the round trip between them. A value is null if no node has
 /// reported it.
-fn site_links(
-    members: &MembersReport,
-    reports: &BTreeMap<&str, &QueryResult>,
-    loads: &BTreeMap<NodeName, NodeLoad>,
-) -> Vec<Value> {
+fn site_links(members: &MembersReport, reports: &BTreeMap<&str, &QueryResult>) -> Vec<Value> {
     // Only the members of the layout are asked for a report.
     let owners = || members.members.iter().filter(|member| reports.contains_key(member.name.as_str()));
     let link = |site: &Site, source: &Site| {
         let senders: Vec<&MemberStatus> = owners().filter(|member| site_of(member) == *source).collect();
-        let lags = senders.iter().filter_map(|member| loads.get(&member.name)).flat_map(|load| &load.site_lag);
-        let lags: Vec<_> = lags.filter(|lag| lag.site == *site).collect();
         let details =
             senders.iter().filter_map(|member| Some(&reports[member.name.as_str()].report.as_ref().ok()?.details));
+        let lags = details.clone().filter_map(|details| details.load.as_ref()).flat_map(|load| &load.site_lag);
+        let lags: Vec<_> = lags.filter(|lag| lag.site == *site).collect();
         let rtts = details.flat_map(|details| &details.site_rtts_us).filter(|(to, _)| to == site);
         json!({
             "site": site,
@@ -101,12 +96,9 @@ fn namespace(
     })
 }
 
-fn member(
-    member: &MemberStatus,
-    node_report: Option<&QueryResult>,
-    share: Option<&Share>,
-    load: Option<&NodeLoad>,
-) -> Value {
+fn member(member: &MemberStatus, node_report: Option<&QueryResult>, share: Option<&Share>) -> Value {
+    let health_report = node_report.and_then(|node_report| node_report.report.as_ref().ok());
+    let load = health_report.and_then(|report| report.details.load.as_ref());
     let mut object = json!({
         "id": member.name.as_str(),
         "state": member.state.as_str(),
@@ -125,7 +117,6 @@ fn member(
         "memory_limit_bytes": load.and_then(|load| load.memory_limit),
         "traffic": load.map(|load| interval(&load.traffic)),
     });
-    let health_report = node_report.and_then(|node_report| node_report.report.as_ref().ok());
     if let (Some(report), Some(fields)) = (health_report, object.as_object_mut()) {
         fields.extend(report_fields(report));
     }
@@ -134,18 +125,17 @@ fn member(
 
 /// Returns the fields that come from the member's own health report.
 fn report_fields(report: &NodeReport) -> [(String, Value); 9] {
-    // See `NodeStatus::has_size`.
-    let size = Some(&report.storage).filter(|storage| storage.bytes > 0);
+    let size = Some(&report.storage).filter(|storage| storage.has_size());
     [
         ("ready", json!(report.not_ready.is_empty())),
         ("uptime_s", json!(report.uptime_s)),
         ("engine", json!(report.storage.engine)),
         ("keys", json!(size.map(|size| size.keys))),
         ("bytes", json!(size.map(|size| size.bytes))),
-        ("disk_free", json!(report.disk.map(|disk| disk.free as f64 / disk.total.max(1) as f64))),
+        ("disk_free", json!(report.details.disk.map(|disk| disk.free as f64 / disk.total.max(1) as f64))),
         ("links", report.details.links.iter().map(link).collect()),
         ("hints", json!(report.hints)),
-        ("verified_ms", json!(report.repair.verified_ms)),
+        ("verified_ms", json!(report.details.repair.verified_ms)),
     ]
     .map(|(name, value)| (name.to_owned(), value))
 }
@@ -163,8 +153,10 @@ fn link(link: &LinkReport) -> Value {
 /// Lists the tasks in progress, merging the parts that run on different nodes into one entry per task.
 fn tasks(reports: &[QueryResult]) -> Vec<Value> {
     let mut merged: BTreeMap<&str, (Task, Vec<&str>)> = BTreeMap::new();
-    let all_tasks =
-        reports.iter().filter_map(|node_report| node_report.report.as_ref().ok()).flat_map(|checkup| &checkup.tasks);
+    let all_tasks = reports
+        .iter()
+        .filter_map(|node_report| node_report.report.as_ref().ok())
+        .flat_map(|report| &report.details.tasks);
     // Skip the tasks that copy data. Each of them is part of an ownership change, and the entry for the ownership
     // change already shows their progress.
     for task in all_tasks.filter(|task| task.kind != TaskKind::Copy) {

@@ -8,16 +8,16 @@ use dynamomini_common::env::{Env, millis};
 use dynamomini_doctor::{Examination, QueryResult, StopVerdict, check_stop};
 use dynamomini_membership::members::peers::{Peers, unexpected};
 use dynamomini_model::types::{NodeId, NodeName};
-use dynamomini_wire::examine::{ExamineReply, ExamineRequest, NodeLoad, NodeReport, TrafficInterval};
+use dynamomini_wire::examine::{ExamineReply, ExamineRequest, NodeReport, ReportScope, TrafficInterval, v5};
 use dynamomini_wire::rpc::{Reply, Request};
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use tokio::time::Instant;
 
 use crate::core::Core;
-use crate::examine::checkup;
+use crate::examine::report::report;
 use crate::report_cache::Activity;
 
-/// How long health and load reports are cached.
+/// How long health reports are cached.
 const HEALTH_MAX_AGE: Duration = Duration::from_secs(4);
 /// The maximum age of the reports that decide whether this node is safe to stop. Another node may just have stopped.
 const STOP_MAX_AGE: Duration = Duration::from_millis(100);
@@ -57,14 +57,13 @@ pub(crate) async fn cached_examination(core: &Arc<Core>) -> Arc<Examination> {
 async fn examine(core: &Core) -> Examination {
     let view = core.view();
     let others: Vec<NodeId> = view.others().collect();
-    let requests = others.into_iter().map(|node| {
-        query_report(&core.env, view.name_of(node), move |request| query_member(&core.peers, node, request))
-    });
+    let requests =
+        others.into_iter().map(|node| query_report(&core.env, view.name_of(node), member_report(core, node)));
 
-    let (mut reports, local_report) = tokio::join!(join_all(requests), checkup::build_report(core));
+    let (mut reports, local_report) = join(join_all(requests), Box::pin(report(core, ReportScope::Health))).await;
     reports.push(QueryResult {
         node: local_report.node.clone(),
-        at_ms: local_report.wall_ms,
+        at_ms: local_report.details.wall_ms,
         uncertainty_ms: 0,
         process: None,
         report: Ok(local_report),
@@ -73,27 +72,32 @@ async fn examine(core: &Core) -> Examination {
     Examination::new(&view, reports)
 }
 
-/// Requests a member's health report and its supplements. Nodes and the command line differ only in `send`.
-pub async fn query_report<F: Future<Output = Result<ExamineReply, String>>>(
+/// Awaits a member's health report, and notes when it was made.
+pub async fn query_report(
     env: &Env,
     node: NodeName,
-    send: impl Fn(ExamineRequest) -> F,
+    request: impl Future<Output = Result<NodeReport, String>>,
 ) -> QueryResult {
-    let (began, sent_ms) = (Instant::now(), env.host_ms());
-    let mut report = send(ExamineRequest::Node).await.and_then(|reply| match reply {
-        ExamineReply::Node(report) => Ok(*report),
-        _ => Err("sent an unexpected response".to_owned()),
-    });
+    let began = Instant::now();
+    let sent_ms = env.host_ms();
+    let report = request.await;
     let uncertainty_ms = millis(began.elapsed()) / 2;
-    if let Ok(report) = &mut report {
-        for request in NodeReport::SUPPLEMENTS {
-            // A report without a supplement is more useful than no report.
-            if let Ok(reply) = send(request).await {
-                report.supplement(reply);
-            }
-        }
-    }
     QueryResult { node, report, at_ms: sent_ms.saturating_add(uncertainty_ms), uncertainty_ms, process: None }
+}
+
+/// Requests a member's health report.
+async fn member_report(core: &Core, node: NodeId) -> Result<NodeReport, String> {
+    let send = |request| query_member(&core.peers, node, request);
+    // A member that is still connecting may turn out to run 0.5.0.
+    let report = if core.peer(node).protocol().is_none_or(v5::is_needed) {
+        let (first, supplements) = join(send(ExamineRequest::Node), join_all(v5::SUPPLEMENTS.map(send))).await;
+        v5::health_report(first?, supplements.into_iter().flatten())
+    } else if let ExamineReply::Report(report) = send(ExamineRequest::Report(ReportScope::Health)).await? {
+        Some(*report.0)
+    } else {
+        None
+    };
+    report.ok_or_else(|| "sent an unexpected response".to_owned())
 }
 
 /// Sends a request to a member. A timeout does not mark the member as unresponsive.
@@ -103,23 +107,6 @@ async fn query_member(peers: &Peers, node: NodeId, request: ExamineRequest) -> R
         Ok((other, _)) => Err(unexpected(other).reason.text),
         Err(error) => Err(error.reason.text),
     }
-}
-
-/// Returns the recent load of each member that responds.
-pub(crate) async fn loads(core: &Core) -> Arc<BTreeMap<NodeName, NodeLoad>> {
-    core.reports.loads.get_or_refresh(HEALTH_MAX_AGE, Box::pin(collect_loads(core))).await
-}
-
-async fn collect_loads(core: &Core) -> BTreeMap<NodeName, NodeLoad> {
-    let view = core.view();
-    let others: Vec<(NodeId, NodeName)> = view.others().map(|node| (node, view.name_of(node))).collect();
-    let requests = others.into_iter().map(|(node, name)| async move {
-        match query_member(&core.peers, node, ExamineRequest::Load).await {
-            Ok(ExamineReply::Load(load)) => Some((name, load)),
-            _ => None,
-        }
-    });
-    join_all(requests).await.into_iter().flatten().chain([(core.own_name(), checkup::load(core))]).collect()
 }
 
 /// Returns the combined activity of the last hour, from the members that respond.

@@ -5,11 +5,10 @@ use std::time::Duration;
 use dynamomini_membership::members::peers::CallOptions;
 use dynamomini_model::types::NodeId;
 use dynamomini_wire::error::ServeError;
-use dynamomini_wire::examine::{ExamineReply, ExamineRequest};
+use dynamomini_wire::examine::{ExamineReply, ExamineRequest, ReportScope, v5};
 use dynamomini_wire::rpc::{Reply, Request};
 
 use crate::local::{LocalClient, into_error};
-use crate::status;
 
 /// The address at which a member serves Redis clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,13 +63,19 @@ impl LocalClient {
     /// # Errors
     /// Fails if the member does not respond within `timeout`.
     pub async fn sentinel_vote(&self, node: NodeId, timeout: Duration) -> Result<SentinelVote, ServeError> {
-        match self.core().peers.request(node, Request::Status, CallOptions::internal(timeout)).await {
-            Ok(Reply::Status(status)) => {
-                let vote = status.counters.iter().find(|(name, _)| name == status::SENTINEL_VOTE);
-                Ok(SentinelVote { is_ready: status.not_ready.is_empty(), master: vote.map(|(_, id)| NodeId(*id)) })
-            }
-            Ok(other) => Err(into_error(other)),
-            Err(error) => Err(ServeError::Unavailable(error.reason)),
-        }
+        let core = self.core();
+        // A member that is still connecting may turn out to run 0.5.0.
+        let request = if core.peer(node).protocol().is_none_or(v5::is_needed) {
+            Request::Status
+        } else {
+            Request::Examine(ExamineRequest::Report(ReportScope::Readiness))
+        };
+        let report = match core.peers.request(node, request, CallOptions::internal(timeout)).await {
+            Ok(Reply::Examined(ExamineReply::Report(report))) => *report.0,
+            Ok(Reply::Status(status)) => v5::status_report(*status, &[]),
+            Ok(other) => return Err(into_error(other)),
+            Err(error) => return Err(ServeError::Unavailable(error.reason)),
+        };
+        Ok(SentinelVote { is_ready: report.not_ready.is_empty(), master: report.sentinel_master })
     }
 }

@@ -1,4 +1,4 @@
-//! This node's health report, including its view of the other members.
+//! Builds the part of this node's report that only administrators and members may read.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,68 +6,32 @@ use std::time::Duration;
 use dynamomini_common::env::{Env, PersistentFailure, millis};
 use dynamomini_common::meter::{micros, quantity};
 use dynamomini_common::renewal::renewal_deadline;
-use dynamomini_doctor::NEVER_HEARD_MS;
 use dynamomini_handles::NodeHandles;
-use dynamomini_membership::members::gossip::{GossipSummary, PeerSummary};
 use dynamomini_membership::members::views;
 use dynamomini_model::capacity::{Resource, ResourceUsage};
+use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::{NodeId, Site};
 use dynamomini_repair::{gc, sync};
 use dynamomini_storage::{MemoryPressure, MemoryReport};
 use dynamomini_transport::trust::ExpiringPeer;
 use dynamomini_transport::{ChainLink, Identity, TlsMaterial};
 use dynamomini_wire::examine::{
-    CertificateExpiry, FailingJob, NodeDetails, NodeLoad, NodeReport, OpenFiles, PeerReport, QuotaUsage, StorageAlert,
-    StorageState,
+    AlertKind, CertificateExpiry, FailingJob, NodeDetails, NodeLoad, OpenFiles, QuotaUsage, StorageAlert,
 };
-use dynamomini_wire::gossip::MemberState;
-use dynamomini_wire::tasks::Task;
-use tokio::time::timeout;
+use dynamomini_wire::relay::SiteLag;
+use tokio::time::{Instant, timeout};
 
 use crate::core::Core;
-use crate::{limits, status, tasks};
+use crate::{limits, tasks};
 
-/// The number of consecutive indirect gossip probes at which a member is reported as having a problem. A probe is
-/// indirect if the response arrived only through another member or over a QUIC stream, instead of in a direct datagram.
-const INDIRECT_PROBES_MIN: u32 = 3;
 /// The share of `maxmemory` from which a Redis server is reported. Caches stay below it.
 const REDIS_MEMORY_PERCENT_WARNING: u64 = 88;
 /// The time for which a report waits for the figures of a Redis server.
 const REDIS_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Builds this node's health report.
-pub(super) async fn build_report(core: &Core) -> NodeReport {
-    let usage = core.process.host.usage();
-    let is_active = |task: &Task| !task.state.has_ended();
-    let GossipSummary { quic, gossip, peers: others } = core.gossip.peer_summaries().await.unwrap_or_default();
-    let view = core.view();
-
-    NodeReport {
-        node: view.info().node.clone(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        quic,
-        gossip,
-        uptime_s: core.started.elapsed().as_secs(),
-        wall_ms: core.env.host_ms(),
-        not_ready: crate::readiness::not_ready_reasons(core),
-        storage: storage(core).await,
-        disk: core.process.host.disk(),
-        files: usage.map(|usage| OpenFiles { open: usage.open_files, limit: usage.open_files_max }),
-        settings: settings(core),
-        overridden: Vec::new(),
-        certificates: certificates(&core.peers.endpoint().chain(), core.env.host_ms()),
-        peers: peers(core, others),
-        repair: sync::repair_state(&core.repairer),
-        gc: gc::status(&core.repairer).into(),
-        details: details(core).await,
-        siblings: core.meters.sibling_peak.read(),
-        hints: core.replica.hint_budget().total(),
-        tasks: tasks::local_tasks(core).into_iter().filter(is_active).collect(),
-    }
-}
-
-/// Returns the part of the health report that is sent separately.
 pub(super) async fn details(core: &Core) -> NodeDetails {
+    let storage_alerts = storage_alerts(core).await;
+    let restores = core.atomic.unfinished_restores().await;
     let view = core.view();
     let mut site_rtts_us: BTreeMap<Site, u64> = BTreeMap::new();
     for node in view.others().filter(|node| core.peer(*node).is_connected()) {
@@ -77,22 +41,31 @@ pub(super) async fn details(core: &Core) -> NodeDetails {
         }
     }
 
-    let out_of_date = view.catalog().out_of_date.filter(|entry| view.members().contains_key(&entry.member));
+    let gc = gc::status(&core.repairer);
     NodeDetails {
-        out_of_date: out_of_date.map(|entry| (view.name_of(entry.member), entry.is_returning)),
-        memory_lasts_ms: gc::status(&core.repairer).memory_lasts.map(millis),
+        wall_ms: core.env.host_ms(),
+        corrupt_records: core.activity.corrupt_records(&core.meters),
+        storage_alerts,
+        disk: core.process.host.disk(),
+        files: core.process.host.usage().map(|usage| OpenFiles { open: usage.open_files, limit: usage.open_files_max }),
+        settings: settings(core),
+        certificates: certificates(&core.peers.endpoint().chain(), core.env.host_ms()),
+        repair: sync::repair_state(&core.repairer),
+        siblings: core.meters.sibling_peak.read(),
+        tasks: tasks::local_tasks(core).into_iter().filter(|task| !task.state.has_ended()).collect(),
+        memory_lasts_ms: gc.memory_lasts.map(millis),
+        gc: gc.into(),
+        load: Some(load(core)),
         failing_jobs: failing_jobs(&core.env),
         redis_limitations: core.redis_limitations.report(),
-        restores: core.atomic.unfinished_restores().await,
+        restores,
         tight_quotas: tight_quotas(core),
         cache_keys_in_shortage: core.replica.usage().cache_keys_in_shortage(),
         links: core.peers.links(&view),
         client_certificates: client_certificates(core),
         held_joins: core.rebalancer.held_joins(),
         unchosen_copies: view.catalog().choices.unchosen_copies(view.info(), &core.founding_layout),
-        catalog_version: Some(view.catalog().version),
         crl_problems: crl_problems(&core.peers.endpoint().trust().material(), core.env.host_ms()),
-        accepted_findings: core.process.accepted_findings.iter().map(|kind| kind.as_str().to_owned()).collect(),
         site_rtts_us: site_rtts_us.into_iter().collect(),
     }
 }
@@ -125,8 +98,14 @@ fn crl_problems(material: &TlsMaterial, wall_ms: u64) -> Vec<String> {
 fn failing_jobs(env: &Env) -> Vec<FailingJob> {
     let describe = |(job, failure): (&str, PersistentFailure)| {
         let PersistentFailure { step, subject, attempts, duration, error } = failure;
-        let step = if subject.is_empty() { step.to_owned() } else { format!("{step} ({subject})") };
-        FailingJob { job: job.to_owned(), step, attempts, duration_ms: millis(duration), error }
+        FailingJob {
+            job: job.to_owned(),
+            step: step.to_owned(),
+            subject,
+            attempts,
+            duration_ms: millis(duration),
+            error,
+        }
     };
     env.failing_steps().into_iter().map(describe).collect()
 }
@@ -140,54 +119,69 @@ pub(super) fn load(core: &Core) -> NodeLoad {
         memory: usage.map(|usage| usage.used).or_else(|| Some(core.process.host.usage()?.resident)),
         memory_limit: usage.map(|usage| usage.limit),
         traffic: core.activity.recent(&core.meters),
-        site_lag: status::site_lag(core),
+        site_lag: site_lag(core),
     }
 }
 
-async fn storage(core: &Core) -> StorageState {
-    let size = core.replica.size(&core.env).await.unwrap_or_default();
-    let health = status::health(core);
-    let (health, reason) = health.split_once(": ").unwrap_or((&health, ""));
-    let risks = core.replica.risks().await;
-    let mut alerts = storage_alerts(core);
+/// Returns how far each other site is behind this node's site, as far as this node knows.
+///
+/// A member that has failed may hold writes that it has not delivered. Their number is unknown, but a site counts as
+/// behind from that failure until anti-entropy has compared this node's partitions with that site.
+pub(crate) fn site_lag(core: &Core) -> Vec<SiteLag> {
+    let view = core.view();
+    let local = view.others().filter(|node| !view.is_remote(*node));
+    let failures: Vec<Instant> = local.filter_map(|node| core.peers.latest_failure(node)).collect();
+
+    let mut lags = core.coordinator.site_lag();
+    for lag in lags.iter_mut().filter(|_| !failures.is_empty()) {
+        let peers = view.others().filter(|peer| view.remote_site(*peer) == Some(&lag.site));
+        let mut peers: Vec<(NodeId, Instant)> =
+            peers.filter_map(|peer| Some((peer, sync::unverified_since(&core.repairer, peer)?))).collect();
+        // A node of that site that is down does not make the site lag, as long as others can be compared.
+        let is_connected = |(peer, _): &(NodeId, Instant)| core.peer(*peer).is_connected();
+        if peers.iter().any(is_connected) {
+            peers.retain(is_connected);
+        }
+        let unverified = failures.iter().filter(|failure| peers.iter().any(|(_, since)| since < *failure));
+        lag.oldest_ms = unverified.map(|failure| millis(failure.elapsed())).fold(lag.oldest_ms, u64::max);
+    }
+    lags
+}
+
+async fn storage_alerts(core: &Core) -> Vec<StorageAlert> {
+    let risks = core.replica.risks().await.into_iter();
+    let mut alerts: Vec<_> =
+        risks.map(|risk| StorageAlert::new(AlertKind::MayLoseData, risk.finding, risk.remedy)).collect();
+    alerts.extend(replica_alerts(core));
     // A server that is down has no figures, and has a finding of its own.
     if core.replica.engine_name() == "redis"
-        && health != "down"
+        && core.replica.health_status() != StorageHealth::Down
         && let Ok(Ok(resources)) = timeout(REDIS_QUERY_TIMEOUT, core.replica.resources()).await
     {
         alerts.extend(redis_alerts(&resources));
     }
-
-    StorageState {
-        engine: core.replica.engine_name().to_owned(),
-        health: health.to_owned(),
-        reason: reason.to_owned(),
-        keys: size.keys.saturating_sub(size.system),
-        bytes: size.footprint,
-        corrupt: core.activity.corrupt_records(&core.meters),
-        risks: risks.into_iter().map(|risk| (risk.finding, risk.remedy)).chain(alerts).collect(),
-    }
+    alerts
 }
 
-/// Returns the description and remedy of each [`StorageAlert`] that applies.
-fn storage_alerts(core: &Core) -> Vec<(String, String)> {
+/// Returns the alerts about the node's memory, and about errors and losses of its store.
+fn replica_alerts(core: &Core) -> Vec<StorageAlert> {
     let mut alerts = Vec::new();
     if let Some(MemoryReport { usage: Some(usage), pressure, index_bytes, .. }) = core.replica.memory_report()
         && pressure != MemoryPressure::Normal
     {
-        let alert = if pressure == MemoryPressure::High { StorageAlert::MemoryLow } else { StorageAlert::OutOfMemory };
+        let alert = if pressure == MemoryPressure::High { AlertKind::MemoryLow } else { AlertKind::OutOfMemory };
         let [used, limit, index] = [usage.used, usage.limit, index_bytes].map(quantity::bytes);
         let evidence = format!("the process uses {used} of its limit of {limit}, about {index} of it for the index");
         let remedy =
             "raise the memory limit (the cgroup limit and storage.memory_limit_mib), add nodes, or delete keys";
-        alerts.push((alert.encode(&evidence), remedy.to_owned()));
+        alerts.push(StorageAlert::new(alert, evidence, remedy));
     }
     if let Some(error) = core.replica.recurring_error() {
         let remedy = match core.replica.engine_name() {
             "redis" => "check the log of the Redis server, and the network between it and the node",
             _ => "check the kernel log for disk errors, and replace the disk",
         };
-        alerts.push((StorageAlert::RecurringErrors.encode(&error), remedy.to_owned()));
+        alerts.push(StorageAlert::new(AlertKind::RecurringErrors, error, remedy));
     }
     if core.replica.has_lost_records() {
         let evidence = "part of its log is corrupt or missing, so any of its values may be stale";
@@ -198,33 +192,33 @@ fn storage_alerts(core: &Core) -> Vec<(String, String)> {
             "the node repairs itself from other replicas; if some data has no other replica, restore a backup or run \
              `dynamomini accept-loss --config FILE --node-data-dir {data_dir}` on the node's host; also check the disk"
         );
-        alerts.push((StorageAlert::RecordsLost.encode(evidence), remedy));
+        alerts.push(StorageAlert::new(AlertKind::RecordsLost, evidence, remedy));
     }
     alerts
 }
 
-/// Like [`storage_alerts`], for the memory and the disk of a Redis server.
-fn redis_alerts(resources: &[ResourceUsage]) -> Vec<(String, String)> {
+/// Returns the alerts about the memory and the disk of a Redis server.
+fn redis_alerts(resources: &[ResourceUsage]) -> Vec<StorageAlert> {
     let find = |resource| resources.iter().find(|usage| usage.resource == resource);
     let mut alerts = Vec::new();
     match find(Resource::RedisMemory) {
         None => {
             let evidence = "without maxmemory, caches evict nothing and writes continue until the server is killed";
             let remedy = "set maxmemory to about a third of the host's memory, with CONFIG SET and in redis.conf";
-            alerts.push((StorageAlert::NoMemoryLimit.encode(evidence), remedy.to_owned()));
+            alerts.push(StorageAlert::new(AlertKind::NoMemoryLimit, evidence, remedy));
         }
         Some(usage) if usage.used >= usage.limit / 100 * REDIS_MEMORY_PERCENT_WARNING => {
             let [used, limit] = [usage.used, usage.limit].map(quantity::bytes);
             let evidence = format!("its Redis server uses {used} of its maxmemory of {limit}");
-            let alert = if usage.used < usage.limit { StorageAlert::MemoryLow } else { StorageAlert::OutOfMemory };
-            alerts.push((alert.encode(&evidence), "raise maxmemory, add nodes, or delete keys".to_owned()));
+            let alert = if usage.used < usage.limit { AlertKind::MemoryLow } else { AlertKind::OutOfMemory };
+            alerts.push(StorageAlert::new(alert, evidence, "raise maxmemory, add nodes, or delete keys"));
         }
         Some(_) => {}
     }
     if find(Resource::Disk).is_some_and(|usage| usage.used >= usage.limit) {
         let evidence = "the data takes more than a third of the space that other files leave; writes stop at half, so that a rewrite still fits";
         let remedy = "free up space on the disk of the Redis server, use a larger disk, add nodes, or delete keys";
-        alerts.push((StorageAlert::DiskLow.encode(evidence), remedy.to_owned()));
+        alerts.push(StorageAlert::new(AlertKind::DiskLow, evidence, remedy));
     }
     alerts
 }
@@ -272,46 +266,6 @@ fn settings(base: &NodeHandles) -> Vec<(String, String)> {
         settings.extend(values.map(|(setting, value)| (format!("namespaces.{name}.{setting}"), value)));
     }
     settings
-}
-
-/// Returns the peers that have a problem. If gossip has no summary for a peer, the peer's state is derived from the
-/// connection to it.
-fn peers(base: &NodeHandles, summaries: Vec<PeerSummary>) -> Vec<PeerReport> {
-    let view = base.view();
-    let summaries: BTreeMap<NodeId, PeerSummary> =
-        summaries.into_iter().map(|report_peer| (report_peer.node, report_peer)).collect();
-    let report_peer = |node: NodeId| {
-        let unreached = base.peers.disconnection(node);
-        let from_connection_state = || PeerSummary {
-            node,
-            state: if unreached.is_some() { MemberState::Failed } else { MemberState::Alive },
-            since_ms: unreached.as_ref().map_or(0, |disconnection| disconnection.duration_ms),
-            indirect_acks: 0,
-            silent_ms: NEVER_HEARD_MS,
-        };
-
-        let PeerSummary { state, since_ms, indirect_acks: detours, silent_ms, .. } =
-            summaries.get(&node).cloned().unwrap_or_else(from_connection_state);
-        let losses = base.peers.recent_failures(node);
-        let is_healthy = state == MemberState::Alive
-            && unreached.is_none()
-            && losses == 0
-            && detours < INDIRECT_PROBES_MIN
-            && silent_ms != NEVER_HEARD_MS;
-        let name = view.name_of(node);
-        (!is_healthy).then_some(PeerReport {
-            name,
-            state,
-            since_ms,
-            connect_failure: unreached,
-            losses,
-            indirect_probes: detours,
-            silent_ms,
-        })
-    };
-
-    // Only members of the layout are reported. Other nodes own no data, so their failure does not matter.
-    view.others().filter_map(report_peer).collect()
 }
 
 #[cfg(test)]
