@@ -195,7 +195,7 @@ async fn send_attempt(
     }
 
     let protocol = request.request.protocol();
-    let trailer = fields::trailer(&mut request, protocol);
+    let trailer = fields::trailer(&mut request);
     let write_frame = |frame: &mut BytesMut| {
         encode(&request, frame);
         frame.extend_from_slice(&trailer);

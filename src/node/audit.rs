@@ -78,6 +78,7 @@ impl Action {
                                 | ExamineRequest::Load
                                 | ExamineRequest::RedisAddress
                                 | ExamineRequest::Details
+                                | ExamineRequest::Report(_)
                         )
                     ) =>
             {
@@ -228,6 +229,8 @@ impl AuditLog {
 
 #[cfg(test)]
 mod tests {
+    use dynamomini_wire::examine::ReportScope;
+
     use super::*;
 
     fn action(from: &Identity, request: &Request) -> Option<Action> {
@@ -241,7 +244,8 @@ mod tests {
         for (from, request) in [(&admin, &Request::Status), (&node, &Request::Drain), (&node, &diagnostics)] {
             assert_eq!(action(from, request), None);
         }
-        for polled in [ExamineRequest::Load, ExamineRequest::RedisAddress] {
+        for polled in [ExamineRequest::Load, ExamineRequest::RedisAddress, ExamineRequest::Report(ReportScope::Health)]
+        {
             assert_eq!(action(&node, &Request::Examine(polled)), None);
         }
         assert!(action(&admin, &diagnostics).unwrap().is_repeated && action(&admin, &Request::Drain).is_some());

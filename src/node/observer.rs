@@ -6,7 +6,6 @@ use std::sync::Arc;
 use dynamomini_common::meter::Family;
 use dynamomini_doctor::StopVerdict;
 use dynamomini_model::types::{Namespace, NamespacePolicy, NamespaceUsage, NodeName, Quota, RateLimit};
-use dynamomini_wire::examine::NodeLoad;
 use dynamomini_wire::gossip::MembersReport;
 use dynamomini_wire::status::NodeStatus;
 
@@ -33,8 +32,6 @@ pub struct Overview {
     pub examination: Arc<Examination>,
     /// The client activity of the last hour.
     pub activity: Arc<Activity>,
-    /// The recent load of each member that responded.
-    pub loads: Arc<BTreeMap<NodeName, NodeLoad>>,
     /// The namespaces, each with its policy and its rate limit on this node.
     pub namespaces: Vec<(Namespace, NamespacePolicy, RateLimit)>,
     /// The namespaces that are atomic.
@@ -101,12 +98,8 @@ impl Observer {
     /// Returns an error message if the member list is unavailable.
     pub async fn overview(&self) -> Result<Overview, String> {
         let core = &self.0;
-        let (examination, activity, loads, members) = tokio::join!(
-            examine::examination(core),
-            examine::activity(core),
-            examine::loads(core),
-            core.gossip.counted_report()
-        );
+        let (examination, activity, members) =
+            tokio::join!(examine::examination(core), examine::activity(core), core.gossip.counted_report());
 
         let view = core.view();
         // The ring with the most replicas is the most informative. That of an atomic namespace has only one set of owners,
@@ -132,7 +125,6 @@ impl Observer {
             shares: shares.collect(),
             examination,
             activity,
-            loads,
             namespaces: namespaces.collect(),
             atomic: atomic.cloned().collect(),
             quotas: quotas.collect(),

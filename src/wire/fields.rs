@@ -26,9 +26,6 @@ use crate::named::Named;
 use crate::relay::Payload;
 use crate::rpc::{Reply, Request, Traced};
 
-/// The first protocol version that has optional fields.
-pub const PROTOCOL: u8 = 4;
-
 /// The tags of the optional fields. A tag is never reused, so the gaps stay.
 const SUBMISSION_FORWARDED: u16 = 1;
 const PREPARE_ATTEMPTS: u16 = 2;
@@ -293,7 +290,7 @@ impl Message for Reply {
 }
 
 /// Returns the bytes that must follow a message. They are usually empty. The message is not changed.
-pub fn trailer(message: &mut impl Message, _protocol: u8) -> Bytes {
+pub fn trailer(message: &mut impl Message) -> Bytes {
     let mut fields = Fields { list: Vec::new(), is_decoding: false };
     if message.visit(&mut fields).is_err() {
         return Bytes::new();
@@ -378,10 +375,10 @@ mod tests {
     #[test]
     fn fields_follow_the_message() {
         let mut message = proposals(Some(7));
-        let fields = trailer(&mut message, PROTOCOL);
+        let fields = trailer(&mut message);
         assert_eq!(decode::<Traced>(&frame(&message, &fields)).unwrap(), proposals(Some(7)));
         assert_eq!(decode::<Traced>(&frame(&message, &[])).unwrap(), proposals(None));
-        assert!(trailer(&mut proposals(None), PROTOCOL).is_empty());
+        assert!(trailer(&mut proposals(None)).is_empty());
     }
 
     #[test]
@@ -393,7 +390,7 @@ mod tests {
             Traced::untraced(Request::FetchLivePage(request))
         };
         let mut message = request(true);
-        let trailer = trailer(&mut message, PROTOCOL);
+        let trailer = trailer(&mut message);
         assert_eq!(trailer[..], [1, 18, 0, 1, 1]);
         assert_eq!(decode::<Traced>(&frame(&message, &trailer)).unwrap(), message);
         assert_eq!(hex(&message), hex(&request(false)), "a peer that ignores the field sees a request for records");
@@ -412,14 +409,14 @@ mod tests {
             Err(ServeError::Unavailable(misleading)),
             Err(ServeError::Quorum(Box::new(quorum))),
         ]);
-        let trailer = trailer(&mut reply, PROTOCOL);
+        let trailer = trailer(&mut reply);
         assert_eq!(decode::<Reply>(&frame(&reply, &trailer)).unwrap(), reply);
     }
 
     #[test]
     fn missing_or_unknown_error_code_is_derived() {
         let mut reply = Reply::Error(ServeError::over_quota("x"));
-        assert_eq!(trailer(&mut reply, PROTOCOL)[..], [1, 15, 0, 3, 1, 1, 3]);
+        assert_eq!(trailer(&mut reply)[..], [1, 15, 0, 3, 1, 1, 3]);
         for trailer in [&[][..], &[1, 15, 0, 3, 1, 1, 99]] {
             assert_eq!(decode::<Reply>(&frame(&reply, trailer)).unwrap(), reply);
         }
@@ -444,7 +441,7 @@ mod tests {
 
     #[test]
     fn trailer_encoding_is_stable() {
-        assert_eq!(trailer(&mut proposals(Some(7)), PROTOCOL)[..], [1, 4, 1, 6, 1, 1, 5, 6, 7, 0]);
+        assert_eq!(trailer(&mut proposals(Some(7)))[..], [1, 4, 1, 6, 1, 1, 5, 6, 7, 0]);
     }
 
     #[test]

@@ -9,6 +9,7 @@ use crate::backup::BackupRequest;
 use crate::catalog::CatalogRequest;
 use crate::consensus::{Applied, Operation, Submission};
 use crate::error::ServeError;
+use crate::examine::{ExamineRequest, ReportScope};
 use crate::layout::LayoutRequest;
 use crate::rpc::{ExpiringPutRequest, Reply, Request, RetryRequest, Traced};
 use crate::tasks::TaskOrder;
@@ -115,6 +116,9 @@ impl Request {
             Self::Status => (RequestKind::Status, GarbageCollection, All, 0),
             Self::Clock => (RequestKind::Reap, Nothing, All, 0),
 
+            Self::Examine(ExamineRequest::Report(ReportScope::Readiness | ReportScope::Status)) => {
+                (RequestKind::Status, GarbageCollection, All, 0)
+            }
             Self::Examine(_) => (RequestKind::Status, GarbageCollection, Admins, 0),
             Self::Log(_) => (RequestKind::Log, GarbageCollection, Admins, 0),
             Self::Keys(_) => (RequestKind::Keys, GarbageCollection, Admins, 0),
@@ -189,7 +193,10 @@ impl Request {
 
     /// Returns the earliest protocol version that supports this request. The request is never sent to older nodes.
     pub fn protocol(&self) -> u8 {
-        5
+        match self {
+            Self::Examine(ExamineRequest::Report(_)) => 6,
+            _ => 5,
+        }
     }
 
     /// Checks whether the request only moves records between replicas, which is still useful after its deadline.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dynamomini_wire::examine::{ExamineReply, ExamineRequest};
+use dynamomini_wire::examine::ReportScope;
 use tokio::time::sleep;
 
 use crate::cluster::{Setup, node};
@@ -20,9 +20,9 @@ fn failing_job_is_reported_until_it_succeeds() {
         cluster.crash(1);
         cluster.restart_node(1).await;
         let client = cluster.client(1).await;
-        let failing_jobs = async || match client.examine(&node(1), ExamineRequest::Details).await.unwrap() {
-            ExamineReply::Details(details) => details.failing_jobs.into_iter().map(|job| job.job).collect::<Vec<_>>(),
-            other => panic!("{other:?}"),
+        let failing_jobs = async || {
+            let report = client.report(&node(1), ReportScope::Health).await.unwrap();
+            report.details.failing_jobs.into_iter().map(|job| job.job).collect::<Vec<_>>()
         };
 
         sleep(Duration::from_secs(30)).await;

@@ -9,7 +9,7 @@ use dynamomini_doctor as doctor;
 use dynamomini_doctor::{Kind, QueryResult};
 use dynamomini_node::Timeouts;
 use dynamomini_transport::TransportSettings;
-use dynamomini_wire::examine::{ExamineReply, ExamineRequest};
+use dynamomini_wire::examine::ReportScope;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
@@ -157,11 +157,8 @@ async fn loss_findings(cluster: &Cluster, admin: &Client) -> BTreeSet<String> {
     let mut queries = Vec::new();
     for number in cluster.running() {
         let node = node(number);
-        let Ok(ExamineReply::Node(mut report)) = admin.examine(&node, ExamineRequest::Node).await else {
-            panic!("{node} has sent no report")
-        };
-        report.supplement(admin.examine(&node, ExamineRequest::Details).await.unwrap());
-        queries.push(QueryResult { node, report: Ok(*report), at_ms: EPOCH_MS, uncertainty_ms: 0, process: None });
+        let report = admin.report(&node, ReportScope::Health).await.unwrap();
+        queries.push(QueryResult { node, report: Ok(report), at_ms: EPOCH_MS, uncertainty_ms: 0, process: None });
     }
     let findings = doctor::diagnose(&cluster.node(1).local().view(), &queries).findings;
     findings.into_iter().filter(|finding| finding.kind == Kind::PacketLoss).map(|finding| finding.summary).collect()

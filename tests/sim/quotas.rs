@@ -11,7 +11,7 @@ use dynamomini_common::knobs::Knob;
 use dynamomini_model::internal_key::InternalKey;
 use dynamomini_resp::Settings;
 use dynamomini_storage::{DiskFaults, Durability, Health, MemoryProbe, MemoryUsage};
-use dynamomini_wire::examine::{ExamineReply, ExamineRequest};
+use dynamomini_wire::examine::ReportScope;
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, Setup, address, node};
@@ -74,8 +74,7 @@ async fn count_live(redis: &mut Connection, prefix: &str, count: usize) -> usize
 /// Checks whether the first node reports a quota to `doctor`.
 async fn reports_quota(cluster: &Cluster) -> bool {
     let client = cluster.client(2).await;
-    let details = client.examine(&node(1), ExamineRequest::Details).await.unwrap();
-    let ExamineReply::Details(details) = details else { panic!("{details:?}") };
+    let details = client.report(&node(1), ReportScope::Health).await.unwrap().details;
     client.close().await;
     !details.tight_quotas.is_empty()
 }

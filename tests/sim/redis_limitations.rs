@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use dynamomini::client::Client;
 use dynamomini_resp::{Mode, Settings};
-use dynamomini_wire::examine::{ExamineReply, ExamineRequest, RedisLimitation};
+use dynamomini_wire::examine::{RedisLimitation, ReportScope};
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Setup, node};
@@ -25,10 +25,7 @@ async fn send(cluster: &Cluster, commands: &str) {
 }
 
 pub(crate) async fn limitations(client: &Client) -> Vec<RedisLimitation> {
-    match client.examine(&node(1), ExamineRequest::Details).await.unwrap() {
-        ExamineReply::Details(details) => details.redis_limitations,
-        other => panic!("{other:?}"),
-    }
+    client.report(&node(1), ReportScope::Health).await.unwrap().details.redis_limitations
 }
 
 #[test]

@@ -25,6 +25,7 @@ const PURE: &[&str] = &[
     "membership::seal",
     "replica::limits",
     "replica::merkle",
+    "coordinator::consensus::contention",
     "coordinator::quorum",
     "backup::limits",
 ];

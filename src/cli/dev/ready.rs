@@ -10,8 +10,8 @@ use dynamomini_model::types::{Namespace, NodeName};
 use dynamomini_placement::redis_databases::is_created_on_demand;
 use dynamomini_transport::link::LinkSettings;
 use dynamomini_transport::{TlsFiles, TlsMaterial};
+use dynamomini_wire::examine::{NodeReport, NotReadyCause, PeerConnection, ReportScope};
 use dynamomini_wire::gossip::MemberState;
-use dynamomini_wire::status::NodeStatus;
 use tokio::time::{Instant, sleep};
 
 /// The startup timeout. It is long because a large store takes time to recover after a crash.
@@ -108,7 +108,8 @@ fn is_member(client: &Client, name: &NodeName) -> bool {
 }
 
 async fn is_ready(client: &Client, name: &NodeName) -> bool {
-    client.status(name).await.is_ok_and(|status| has_started(&status)) && has_found_members(client, name).await
+    client.report(name, ReportScope::Status).await.is_ok_and(|status| has_started(&status))
+        && has_found_members(client, name).await
 }
 
 /// Returns whether a node reports all members as alive. A node serves requests before gossip has found the other
@@ -123,13 +124,14 @@ async fn has_found_members(client: &Client, name: &NodeName) -> bool {
 /// Returns whether a node has caught up, and has learned through gossip that the other members have too.
 async fn knows_all_have_caught_up(client: &Client, name: &NodeName) -> bool {
     let catching_up = StorageHealth::CatchingUp.as_str();
-    let Ok(status) = client.status(name).await else { return false };
+    let Ok(status) = client.report(name, ReportScope::Status).await else { return false };
     let Ok(report) = client.members_seen_by(name).await else { return false };
-    !status.health.starts_with(catching_up) && report.members.iter().all(|member| member.storage != catching_up)
+    status.storage.health != StorageHealth::CatchingUp
+        && report.members.iter().all(|member| member.storage != catching_up)
 }
 
-fn has_started(status: &NodeStatus) -> bool {
-    status.peers.iter().all(|peer| peer.state == "up")
-        && !status.is_startup_check_pending()
-        && !status.is_conversion_pending()
+fn has_started(status: &NodeReport) -> bool {
+    status.stats.peers.iter().all(PeerConnection::is_up)
+        && !status.is_not_ready_because(NotReadyCause::StartupCheck)
+        && !status.is_not_ready_because(NotReadyCause::Conversion)
 }

@@ -19,11 +19,10 @@ use dynamomini_transport::transfer::TransferTime;
 use dynamomini_transport::{Endpoint, NetError};
 use dynamomini_wire::consensus::Fenced;
 use dynamomini_wire::error::{Reason, ServeError};
-use dynamomini_wire::examine::{ConnectFailure, LinkReport};
+use dynamomini_wire::examine::{ConnectFailure, ConnectionState, LinkReport, PeerConnection};
 use dynamomini_wire::fields;
 use dynamomini_wire::recovery::{DroppedReply, DroppedRequest};
 use dynamomini_wire::rpc::{Fetched, LivePageRequest, ReplicaWrite, Reply, Request, StorageKeyRef, Traced};
-use dynamomini_wire::status::PeerStatus;
 use futures_util::future::BoxFuture;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::Notify;
@@ -393,7 +392,7 @@ impl Peers {
             address,
             error: PeerError::from(error).reason.text,
             duration_ms: millis(since.elapsed()),
-            reported_cause: Some(cause),
+            cause,
         })
     }
 
@@ -403,22 +402,21 @@ impl Peers {
     }
 
     /// Describes the members of the layout and all other connected peers, for the status report.
-    pub fn status(&self, view: &ClusterView) -> Vec<PeerStatus> {
+    pub fn status(&self, view: &ClusterView) -> Vec<PeerConnection> {
         let table = self.table();
         let describe = |(id, peer): (&NodeId, &Arc<Peer>)| {
             let state = match peer.link.state() {
-                LinkState::Up => "up".to_owned(),
-                LinkState::Idle | LinkState::Connecting => "connecting".to_owned(),
-                LinkState::Down { error, .. } if table.quarantine.holds(*id) => {
-                    format!("down: {error}{}", PeerStatus::OUT_OF_DATE_SUFFIX)
+                LinkState::Up => ConnectionState::Up,
+                LinkState::Idle | LinkState::Connecting => ConnectionState::Connecting,
+                LinkState::Down { error, .. } => {
+                    ConnectionState::Down { error: error.to_string(), is_out_of_date: table.quarantine.holds(*id) }
                 }
-                LinkState::Down { error, .. } => format!("down: {error}"),
             };
 
             let quic = peer.link.addresses().into_iter().next().unwrap_or_default();
             let rtt_us = peer.link.rtt().and_then(|rtt| u64::try_from(rtt.as_micros()).ok());
             let name = table.addresses.get(id).map_or_else(|| view.name_of(*id), |(name, _)| name.clone());
-            PeerStatus { name, quic, state, rtt_us }
+            PeerConnection { name, quic, state, rtt_us }
         };
         // Gossip remembers a node that was removed, but that node is not expected to respond.
         let is_expected = |(id, peer): &(&NodeId, &Arc<Peer>)| view.members().contains_key(id) || peer.is_up();
@@ -544,7 +542,7 @@ impl Peers {
 
         let mut traced = Traced { trace: options.trace, layout: options.layout, request };
         let connection = peer.link.connection_with_protocol(traced.request.protocol(), options.deadline).await?;
-        let trailer = fields::trailer(&mut traced, connection.peer().protocol());
+        let trailer = fields::trailer(&mut traced);
         let encode = |frame: &mut BytesMut| {
             traced.append_to(frame);
             frame.extend_from_slice(&trailer);

@@ -10,6 +10,7 @@ use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::TraceId;
 use dynamomini_transport::Identity;
 use dynamomini_wire::error::ServeError;
+use dynamomini_wire::examine::{ExamineRequest, ReportScope};
 use dynamomini_wire::properties::{Callers, RequestKind};
 use dynamomini_wire::rpc::{Reply, Request, Traced};
 use tokio::time::Instant;
@@ -130,10 +131,16 @@ impl Serve {
                 traced.request.namespace().is_some()
                     && (traced.layout.is_some_and(|sent| sent > core.view().version()) || !core.env.clock().is_known())
             }
-            // `Status` and `Members` requests do not wait for this node to catch up, because they help to diagnose why
+            // Status and membership requests do not wait for this node to catch up, because they help to diagnose why
             // a node cannot reach its peers.
             Identity::Client { .. } | Identity::Admin(_) => {
-                !core.is_current(caller.arrived) && !matches!(traced.request, Request::Status | Request::Members)
+                !core.is_current(caller.arrived)
+                    && !matches!(
+                        traced.request,
+                        Request::Status
+                            | Request::Members
+                            | Request::Examine(ExamineRequest::Report(ReportScope::Status))
+                    )
             }
         }
     }

@@ -47,7 +47,7 @@ pub(super) fn send_coordinated(responder: Responder, mut reply: Reply, peer: &Pe
 
 /// Encodes a reply of about `size` bytes directly into its lane.
 fn send_in_lane(responder: Responder, reply: &mut Reply, size: usize, peer: &Peer) {
-    let trailer = fields::trailer(reply, peer.protocol());
+    let trailer = fields::trailer(reply);
     responder.send_with(size, |frame| {
         reply.append_to(frame);
         frame.extend_from_slice(&trailer);
@@ -80,7 +80,7 @@ fn is_large_command_reply(reply: &Reply) -> bool {
 pub(super) fn encode_reply(mut reply: Reply, peer: &Peer) -> Bytes {
     let mut frame = BytesMut::with_capacity(estimated_size(&reply));
     reply.append_to(&mut frame);
-    frame.extend_from_slice(&fields::trailer(&mut reply, peer.protocol()));
+    frame.extend_from_slice(&fields::trailer(&mut reply));
     frame.freeze()
 }
 

@@ -13,14 +13,15 @@ use std::sync::Arc;
 
 use dynamomini_common::env::{pause, track, wait_idle};
 use dynamomini_common::limits;
+use dynamomini_handles::NodeHandles;
 use dynamomini_membership::members::peer::Access;
 use dynamomini_membership::members::peers::CallOptions;
-use dynamomini_handles::NodeHandles;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::{NodeId, NodeName};
 use dynamomini_replica::read_gate::{ReadGate, ReadScope, RecoveryPhase};
 use dynamomini_transport::Identity;
 use dynamomini_wire::error::ServeError;
+use dynamomini_wire::examine::{NotReady, NotReadyCause};
 use dynamomini_wire::rpc::Request;
 use dynamomini_wire::status::STARTUP_CHECK_PENDING;
 use dynamomini_wire::sync::TreeId;
@@ -90,27 +91,33 @@ fn list(names: &BTreeSet<NodeName>) -> String {
 }
 
 /// Returns the reason why recovery keeps this node from being ready, if it does.
-pub fn not_ready_reason(repairer: &Repairer) -> Option<String> {
+pub fn not_ready_reason(repairer: &Repairer) -> Option<NotReady> {
     let gate = repairer.replica.gate();
-    let waiting = || {
+    let waiting = |cause, mut text: String| {
         let awaited = awaited(repairer);
-        if awaited.is_empty() { String::new() } else { format!("; waiting for {}", list(&awaited)) }
+        if !awaited.is_empty() {
+            text.push_str(&format!("; waiting for {}", list(&awaited)));
+        }
+        Some(NotReady { cause, text, waits_for_members: !awaited.is_empty() })
     };
+    let checking =
+        |detail: &str| NotReady::new(NotReadyCause::StartupCheck, format!("{STARTUP_CHECK_PENDING}: {detail}"));
     let is_about_to_report = |member: &NodeId| repairer.peer(*member).accepts(Access::Read);
 
     match gate.phase() {
         // Without other members, the check is over at once.
         RecoveryPhase::Checking if repairer.view().others().next().is_none() => None,
-        RecoveryPhase::Checking => Some(format!("{STARTUP_CHECK_PENDING}{}", waiting())),
+        RecoveryPhase::Checking => waiting(NotReadyCause::StartupCheck, STARTUP_CHECK_PENDING.to_owned()),
         RecoveryPhase::AwaitingMembers if unreported(repairer).is_empty() && obstacle(repairer).is_some() => {
-            Some(format!("{STARTUP_CHECK_PENDING}: {NO_FOUNDING_TOKEN}"))
+            Some(checking(NO_FOUNDING_TOKEN))
         }
-        RecoveryPhase::AwaitingMembers => Some(format!(
-            "{STARTUP_CHECK_PENDING}: the store is empty, which is a first start only if no member remembers \
-             this node{}",
-            waiting()
-        )),
-        RecoveryPhase::CatchingUp(_) if has_unaccepted_loss(repairer) => Some(format!("{ONLY_COPY_LOST}{}", waiting())),
+        RecoveryPhase::AwaitingMembers => {
+            let detail = "the store is empty, which is a first start only if no member remembers this node";
+            waiting(NotReadyCause::StartupCheck, checking(detail).text)
+        }
+        RecoveryPhase::CatchingUp(_) if has_unaccepted_loss(repairer) => {
+            waiting(NotReadyCause::Other, ONLY_COPY_LOST.to_owned())
+        }
         RecoveryPhase::CatchingUp(reason) => {
             let progress =
                 repairer.recovery.progress.lock().clone().filter(|_| repairer.replica.serves(ReadScope::Any));
@@ -123,11 +130,11 @@ pub fn not_ready_reason(repairer: &Repairer) -> Option<String> {
                 Some(progress) => format!("only {} of its {} partitions", progress.done, progress.total),
                 None => "no reads".to_owned(),
             };
-            Some(format!("the node serves {served} until it has caught up: {reason}{}", waiting()))
+            waiting(NotReadyCause::Other, format!("the node serves {served} until it has caught up: {reason}"))
         }
         RecoveryPhase::StartNotRecorded | RecoveryPhase::Serving => {
             let is_pending = gate.has_unverified() && unreported(repairer).iter().any(is_about_to_report);
-            is_pending.then(|| format!("{STARTUP_CHECK_PENDING}: some members have only just connected"))
+            is_pending.then(|| checking("some members have only just connected"))
         }
     }
 }

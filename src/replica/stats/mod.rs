@@ -217,7 +217,7 @@ impl Meters {
 
     /// Returns the plain counters, each with its name in the status report and its help text.
     #[expect(clippy::too_many_lines, reason = "this is a table with a row for each counter")]
-    pub fn counters(&self) -> [(&'static str, &'static str, &Counter); 49] {
+    pub fn counters(&self) -> [(&'static str, &'static str, &Counter); 48] {
         [
             ("puts", "Keys written or deleted through this node, or forwarded by it.", &self.puts),
             ("gets", "Keys read through this node.", &self.gets),
@@ -290,7 +290,6 @@ impl Meters {
             ),
             ("copied", "Records fetched in ownership changes.", &self.copied),
             ("copied_bytes", "Bytes of records fetched in ownership changes.", &self.copied_bytes),
-            ("shed", "Deprecated name of cleaned_up.", &self.cleaned_up),
             ("cleaned_up", "Records deleted after an ownership change moved them to other nodes.", &self.cleaned_up),
             ("discarded", "Records deleted because their namespace was dropped.", &self.discarded),
             (

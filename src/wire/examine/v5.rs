@@ -458,7 +458,7 @@ mod tests {
     /// Encodes and decodes a reply with its optional fields.
     fn transmit(reply: ExamineReply) -> ExamineReply {
         let mut reply = Reply::Examined(reply);
-        let trailer = fields::trailer(&mut reply, 5);
+        let trailer = fields::trailer(&mut reply);
         let frame = Bytes::from([&blob::encode(&reply)[..], &trailer[..]].concat());
         let Ok(Reply::Examined(received)) = Reply::decode(&frame) else { panic!("failed to decode {reply:?}") };
         received

@@ -41,8 +41,8 @@ async fn set_replaces_and_get_fails_on_siblings() {
     }
     assert_eq!(cli(&cluster, &["get", "k"], ""), "two");
 
-    // `put` creates a sibling, and prints the causal context so that a shell script can pass it to a later write.
-    let put = cli(&cluster, &["put", "k", "three"], "");
+    // `put` creates a sibling, and with -v prints the causal context, so that a shell script can pass it to a later write.
+    let put = cli(&cluster, &["put", "k", "three", "-v"], "");
     assert!(put.contains(", dot n1:1\n") && put.contains("\ncontext "), "{put}");
     let got = try_cli(&cluster, &["get", "k"], "");
     assert_eq!((got.stdout.len(), got.status.code()), (0, Some(1)));

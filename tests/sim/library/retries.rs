@@ -35,7 +35,7 @@ async fn request_on(link: &Link, request: &Request) -> Reply {
     let encode = |frame: &mut BytesMut| {
         let mut traced = Traced::untraced(request.clone());
         postcard::to_io(&traced, frame.writer()).unwrap();
-        frame.put(fields::trailer(&mut traced, fields::PROTOCOL));
+        frame.put(fields::trailer(&mut traced));
     };
     Reply::decode(&link.request(Duration::from_secs(10), encode).await.unwrap()).unwrap()
 }

@@ -7,7 +7,7 @@ use dynamomini::client::{Client, ClientBuilder, ClientError, GetOptions, PutOpti
 use dynamomini::types::{ClusterName, NodeName};
 use dynamomini_common::limits;
 use dynamomini_transport::{PemFile, TlsMaterial};
-use dynamomini_wire::examine::ExamineRequest;
+use dynamomini_wire::examine::{ExamineRequest, NodeDetails, ReportScope};
 use tokio::time::Instant;
 
 use crate::certs::{Authority, IssuedCert};
@@ -86,7 +86,9 @@ fn diagnostics_require_admin() {
     with_cluster(three_nodes(), async |cluster| {
         let app = connect(&cluster, 2, &["dynamomini://client/app", "dynamomini://grant/*/*/"]).await;
         let key = Bytes::from_static(b"k");
-        for request in [ExamineRequest::Node, ExamineRequest::Hour] {
+        let status = app.report(&node(1), ReportScope::Status).await.unwrap();
+        assert_eq!((status.stats.peers.len(), status.details), (2, NodeDetails::default()));
+        for request in [ExamineRequest::Report(ReportScope::Health), ExamineRequest::Node, ExamineRequest::Hour] {
             let error = app.examine(&node(1), request).await.unwrap_err();
             assert!(error.to_string().contains("app is not an administrator"), "{error}");
         }

@@ -7,7 +7,7 @@ use dynamomini::types::{Namespace, NodeName};
 use dynamomini_placement::catalog::NamespaceSettings;
 use dynamomini_placement::layout::Change;
 use dynamomini_storage::Durability;
-use dynamomini_wire::examine::{ExamineReply, ExamineRequest};
+use dynamomini_wire::examine::ReportScope;
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Setup, node, second_namespace};
@@ -32,10 +32,7 @@ async fn start(simulation: Simulation) -> (Cluster, Client) {
 }
 
 async fn held_joins(client: &Client) -> Vec<(NodeName, String)> {
-    match client.examine(&node(1), ExamineRequest::Details).await.unwrap() {
-        ExamineReply::Details(details) => details.held_joins,
-        other => panic!("{other:?}"),
-    }
+    client.report(&node(1), ReportScope::Health).await.unwrap().details.held_joins
 }
 
 #[test]

@@ -9,7 +9,7 @@ use dynamomini_model::hash::ClusterHash;
 use dynamomini_placement::layout::Change;
 use dynamomini_storage::{Durability, StorageKey};
 use dynamomini_wire::blob::Blob;
-use dynamomini_wire::examine::{ExamineReply, ExamineRequest};
+use dynamomini_wire::examine::{ExamineReply, ExamineRequest, ReportScope};
 use dynamomini_wire::rpc::{ReplicaWrite, Reply, Request, StorageKeyRef};
 use dynamomini_wire::tasks::TaskKind;
 use tokio::time::sleep;
@@ -103,9 +103,11 @@ fn superseded_cleanup_is_not_listed() {
             client.put(format!("key{index}"), "value", PutOptions::default()).await.unwrap();
         }
         let is_cleaning_up = async || {
-            let reply = cluster.request_as("admin/tasks", 4, Request::Examine(ExamineRequest::Node)).await;
-            let Ok(Reply::Examined(ExamineReply::Node(report))) = reply else { panic!("{reply:?}") };
-            report.tasks.iter().any(|task| task.kind == TaskKind::Shed)
+            let reply = cluster
+                .request_as("admin/tasks", 4, Request::Examine(ExamineRequest::Report(ReportScope::Health)))
+                .await;
+            let Ok(Reply::Examined(ExamineReply::Report(report))) = reply else { panic!("{reply:?}") };
+            report.0.details.tasks.iter().any(|task| task.kind == TaskKind::Shed)
         };
 
         commit_change(&cluster, 1, Change::Leave { name: node(4) }).await;

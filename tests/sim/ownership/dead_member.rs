@@ -14,7 +14,7 @@ use dynamomini_placement::layout::{Change, Obstacle, Stage};
 use dynamomini_placement::view::ClusterView;
 use dynamomini_storage::Durability;
 use dynamomini_transport::TransportSettings;
-use dynamomini_wire::examine::{ExamineReply, ExamineRequest};
+use dynamomini_wire::examine::ReportScope;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup, node};
@@ -69,9 +69,8 @@ async fn waiting_tasks(cluster: &Cluster, admin: &Client) -> Vec<String> {
             process: Some(ProcessState::Exited),
         };
         if cluster.running().contains(&number) {
-            let reply = admin.examine(&node(number), ExamineRequest::Node).await.unwrap();
-            let ExamineReply::Node(report) = reply else { panic!("{reply:?}") };
-            query = QueryResult { at_ms: report.wall_ms, report: Ok(*report), process: None, ..query };
+            let report = admin.report(&node(number), ReportScope::Health).await.unwrap();
+            query = QueryResult { at_ms: report.details.wall_ms, report: Ok(report), process: None, ..query };
         }
         queries.push(query);
     }

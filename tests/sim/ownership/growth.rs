@@ -7,7 +7,7 @@ use dynamomini::cluster::NamespaceSettings;
 use dynamomini::types::Namespace;
 use dynamomini_doctor as doctor;
 use dynamomini_doctor::{Kind, QueryResult};
-use dynamomini_wire::examine::{ExamineReply, ExamineRequest};
+use dynamomini_wire::examine::ReportScope;
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Setup, node, second_namespace};
@@ -37,11 +37,9 @@ async fn lose_everything(cluster: &mut Cluster, number: usize) {
 async fn few_copies(cluster: &Cluster, admin: &Client) -> Option<String> {
     let mut queries = Vec::new();
     for name in cluster.running().into_iter().map(node) {
-        let reply = admin.examine(&name, ExamineRequest::Node).await.unwrap();
-        let ExamineReply::Node(mut report) = reply else { panic!("{reply:?}") };
-        report.supplement(admin.examine(&name, ExamineRequest::Details).await.unwrap());
-        let at_ms = report.wall_ms;
-        queries.push(QueryResult { node: name, report: Ok(*report), at_ms, uncertainty_ms: 0, process: None });
+        let report = admin.report(&name, ReportScope::Health).await.unwrap();
+        let at_ms = report.details.wall_ms;
+        queries.push(QueryResult { node: name, report: Ok(report), at_ms, uncertainty_ms: 0, process: None });
     }
     let findings = doctor::diagnose(&admin.refresh().await.unwrap(), &queries).findings;
     findings.into_iter().find(|finding| finding.kind == Kind::FewCopies).map(|finding| finding.summary)

@@ -11,7 +11,7 @@ use dynamomini_model::record;
 use dynamomini_replica::limits::STORE_SIZE_CACHE_TTL;
 use dynamomini_storage::Health;
 use dynamomini_storage::limits::{STORE_ERRORS_MIN, STORE_ERRORS_WINDOW};
-use dynamomini_wire::examine::{ExamineReply, ExamineRequest};
+use dynamomini_wire::examine::ReportScope;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
@@ -231,16 +231,8 @@ impl<'a> Inspection<'a> {
 
     async fn query(&self, admin: &Client, member: usize) -> QueryResult {
         let (name, sent_ms) = (node(member), self.injector.wall_ms(self.cluster));
-        let mut report = match admin.examine(&name, ExamineRequest::Node).await {
-            Ok(ExamineReply::Node(report)) => Ok(*report),
-            other => Err(format!("{other:?}")),
-        };
+        let report = admin.report(&name, ReportScope::Health).await.map_err(|error| error.to_string());
         let uncertainty_ms = (self.injector.wall_ms(self.cluster) - sent_ms) / 2;
-        if let Ok(report) = &mut report
-            && let Ok(details) = admin.examine(&name, ExamineRequest::Details).await
-        {
-            report.supplement(details);
-        }
         QueryResult { node: name, report, at_ms: sent_ms + uncertainty_ms, uncertainty_ms, process: None }
     }
 

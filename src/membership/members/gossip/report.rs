@@ -197,17 +197,6 @@ impl Gossip {
         Some(GossipSummary { quic: snapshot.own.quic.clone(), gossip: snapshot.own.gossip.to_string(), peers })
     }
 
-    /// Returns the numbers of alive members and of all members, formatted for the status output.
-    pub async fn summary(&self) -> String {
-        match self.counted_report().await {
-            Ok(MembersReport { members, .. }) => {
-                let alive = members.iter().filter(|member| member.state == MemberState::Alive).count();
-                format!("{alive}/{} alive", members.len())
-            }
-            Err(error) => error.to_string(),
-        }
-    }
-
     fn counters(&self, swim: &Counters) -> Vec<(String, u64)> {
         let swim_counters = [
             ("probes", swim.probes),
