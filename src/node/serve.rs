@@ -48,7 +48,7 @@ impl Handler for Serve {
                 let admission = self.admission(&caller).clone();
                 self.coordinate(caller, traced, scope, move |reply, stages| {
                     let reply = admitted.end(peer.label(), reply, stages);
-                    send_coordinated(responder, reply, &peer, &admission);
+                    send_coordinated(responder, reply, &admission);
                 });
             }
             (_, decoded) => {
@@ -66,7 +66,7 @@ impl Handler for Serve {
         let admission = if is_node { &self.0.node_admission } else { &self.0.client_admission };
         match admission.hold_arriving(bytes) {
             Ok(held) => Ok(Some(Box::new(held))),
-            Err(error) => Err(encode_reply(Reply::Error(error), peer)),
+            Err(error) => Err(encode_reply(Reply::Error(error))),
         }
     }
 }

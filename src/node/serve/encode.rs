@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use dynamomini_common::limits;
-use dynamomini_transport::{Incoming, Peer, Responder};
+use dynamomini_transport::{Incoming, Responder};
 use dynamomini_wire::consensus::Applied;
 use dynamomini_wire::fields;
 use dynamomini_wire::rpc::{Fetched, Reply};
@@ -24,29 +24,29 @@ impl Serve {
         if size > UNRESERVED_REPLY_MAX || !matches!(reply, Reply::Votes(_) | Reply::Replaced(_) | Reply::Fetch(_)) {
             return responder.send(self.encode(reply, incoming));
         }
-        send_in_lane(responder, &mut reply, size, &incoming.peer);
+        send_in_lane(responder, &mut reply, size);
     }
 
     /// Like [`encode_within_memory`], but also charges the large reply to a bundle.
     pub(super) fn encode(&self, reply: Reply, incoming: &Incoming) -> Bytes {
         if matches!(&reply, Reply::Bundle(reply) if reply.size() > limits::LANE_FRAME_MAX) {
-            return self.0.coordinator.reply_memory.hold_reply(encode_reply(reply, &incoming.peer));
+            return self.0.coordinator.reply_memory.hold_reply(encode_reply(reply));
         }
-        encode_within_memory(reply, &incoming.peer, self.admission(&Caller::of(incoming)))
+        encode_within_memory(reply, self.admission(&Caller::of(incoming)))
     }
 }
 
 /// Sends the reply to a read, a write or a command that has run on callbacks.
-pub(super) fn send_coordinated(responder: Responder, mut reply: Reply, peer: &Peer, admission: &Arc<Admission>) {
+pub(super) fn send_coordinated(responder: Responder, mut reply: Reply, admission: &Arc<Admission>) {
     let size = estimated_size(&reply);
     if size > UNRESERVED_REPLY_MAX || is_large_command_reply(&reply) {
-        return responder.send(encode_within_memory(reply, peer, admission));
+        return responder.send(encode_within_memory(reply, admission));
     }
-    send_in_lane(responder, &mut reply, size, peer);
+    send_in_lane(responder, &mut reply, size);
 }
 
 /// Encodes a reply of about `size` bytes directly into its lane.
-fn send_in_lane(responder: Responder, reply: &mut Reply, size: usize, peer: &Peer) {
+fn send_in_lane(responder: Responder, reply: &mut Reply, size: usize) {
     let trailer = fields::trailer(reply);
     responder.send_with(size, |frame| {
         reply.append_to(frame);
@@ -55,16 +55,16 @@ fn send_in_lane(responder: Responder, reply: &mut Reply, size: usize, peer: &Pee
 }
 
 /// Encodes a reply. The large result of a read is replaced by an error if the node has no memory to queue it.
-fn encode_within_memory(reply: Reply, peer: &Peer, admission: &Arc<Admission>) -> Bytes {
+fn encode_within_memory(reply: Reply, admission: &Arc<Admission>) -> Bytes {
     if is_large_command_reply(&reply) {
-        return admission.hold_command_reply(encode_reply(reply, peer));
+        return admission.hold_command_reply(encode_reply(reply));
     }
     let is_read_result = reply.is_read_result();
-    let frame = encode_reply(reply, peer);
+    let frame = encode_reply(reply);
     if !is_read_result || frame.len() <= UNRESERVED_REPLY_MAX {
         return frame;
     }
-    admission.hold_reply(frame).unwrap_or_else(|error| encode_reply(Reply::Error(error), peer))
+    admission.hold_reply(frame).unwrap_or_else(|error| encode_reply(Reply::Error(error)))
 }
 
 /// Checks whether a reply holds the results of commands, and is too large for a lane.
@@ -77,7 +77,7 @@ fn is_large_command_reply(reply: &Reply) -> bool {
     bytes > limits::LANE_FRAME_MAX
 }
 
-pub(super) fn encode_reply(mut reply: Reply, peer: &Peer) -> Bytes {
+pub(super) fn encode_reply(mut reply: Reply) -> Bytes {
     let mut frame = BytesMut::with_capacity(estimated_size(&reply));
     reply.append_to(&mut frame);
     frame.extend_from_slice(&fields::trailer(&mut reply));
