@@ -185,7 +185,7 @@ mod tests {
 
     use super::*;
 
-    /// The script `model/rdb/fixtures/create` uses an early and a late expiry time. This time lies between the two.
+    /// The script `collections/rdb/fixtures/create` uses an early and a late expiry time. This time lies between the two.
     const NOW_MS: u64 = 4_500_000_000_000;
     const REMAINING: Option<Duration> = Some(Duration::from_millis(500_000_000_000));
 
