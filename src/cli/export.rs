@@ -83,6 +83,7 @@ impl Args {
         if out_file.is_none() {
             make_stdout_private()?;
         }
+        let status = start_status(context, out_file.as_ref(), backup.is_some())?;
         let mut stdout = std::io::stdout();
         let writer: &mut dyn Write = match &mut out_file {
             Some(out_file) => out_file.file(),
@@ -132,10 +133,6 @@ impl Args {
             (databases, newest.unwrap_or_default())
         } else {
             let result = connect.run(context, async |client, config| {
-                // A write to a pipe can block, which would keep the handler of Ctrl-C from running.
-                let is_regular_file = file != Path::new("-") && (file.is_file() || !file.exists());
-                let start_status = || StatusLine::start(context, "0 keys exported", "the export is incomplete");
-                let status = is_regular_file.then(start_status).transpose()?;
                 let on_progress = |keys: u64| {
                     if let Some(status) = &status {
                         status.show(format!("{keys} keys exported"));
@@ -180,6 +177,13 @@ impl Args {
         });
         context.output.print(&value, |_| format!("{} exported to {}\n", output::count(keys, "key"), file.display()))
     }
+}
+
+/// Starts to report the progress of an export that replaces a file. A signal then deletes the unfinished file.
+fn start_status(context: &Context, out_file: Option<&OutFile>, is_backup: bool) -> anyhow::Result<Option<StatusLine>> {
+    let Some(unfinished) = out_file.and_then(OutFile::unfinished_path) else { return Ok(None) };
+    let first_line = if is_backup { "reading the backup" } else { "0 keys exported" };
+    StatusLine::start(context, first_line, "the export is incomplete", Some(unfinished.to_owned())).map(Some)
 }
 
 fn note_dropped_siblings(keys: u64) {

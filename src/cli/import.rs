@@ -87,7 +87,8 @@ impl Args {
             if is_namespace_explicit {
                 namespaces::require_target(client, &config.namespace)?;
             }
-            let status = StatusLine::start(context, "checking the input", "repeat the command to import all keys")?;
+            let status =
+                StatusLine::start(context, "checking the input", "repeat the command to import all keys", None)?;
             if is_regular_file {
                 check_complete(&check(open()?, &status)?).context("nothing was imported")?;
             }

@@ -94,6 +94,14 @@ impl OutFile {
         Ok(Self { path: path.to_owned(), destination: Destination::Replacement(replacement) })
     }
 
+    /// Returns the file that must be deleted if the process exits before [`Self::finish`].
+    pub(crate) fn unfinished_path(&self) -> Option<&Path> {
+        match &self.destination {
+            Destination::Replacement(file) => Some(file.temporary_path()),
+            Destination::Stream(_) => None,
+        }
+    }
+
     pub(crate) fn file(&mut self) -> &mut dyn Write {
         match &mut self.destination {
             Destination::Replacement(file) => file,
@@ -103,7 +111,7 @@ impl OutFile {
 
     pub(crate) fn finish(self) -> anyhow::Result<()> {
         match self.destination {
-            Destination::Replacement(file) => file.commit().with_context(|| write_error(&self.path)),
+            Destination::Replacement(file) => file.publish().with_context(|| write_error(&self.path)),
             Destination::Stream(_) => Ok(()),
         }
     }

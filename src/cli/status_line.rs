@@ -1,10 +1,12 @@
 //! The progress of a long import or export.
 
 use std::io::IsTerminal;
+use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dynamomini_common::files;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
@@ -18,14 +20,24 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) struct StatusLine(Arc<Mutex<String>>);
 
 impl StatusLine {
-    /// Starts a task that prints the line regularly if no terminal shows it. When a signal ends the program, the task prints
-    /// the line together with `advice`.
-    pub(crate) fn start(context: &Context, first_line: &str, advice: &'static str) -> anyhow::Result<Self> {
+    /// Starts a thread that prints the line regularly if no terminal shows it. When a signal ends the program, the thread
+    /// deletes the `unfinished` file, and prints the line together with `advice`.
+    pub(crate) fn start(
+        context: &Context,
+        first_line: &str,
+        advice: &'static str,
+        unfinished: Option<PathBuf>,
+    ) -> anyhow::Result<Self> {
         let line = Arc::new(Mutex::new(first_line.to_owned()));
         let status = Self(line.clone());
-        let interruption = interruption()?;
+        // The command's own thread may be blocked in a read or a write when the signal arrives.
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let interruption = {
+            let _guard = runtime.enter();
+            interruption()?
+        };
         let is_logged = !std::io::stderr().is_terminal() && !context.output.is_json();
-        context.env.spawn("signals", async move {
+        let report = async move {
             let mut interruption = pin!(interruption);
             while timeout(LOG_INTERVAL, &mut interruption).await.is_err() {
                 if is_logged {
@@ -33,9 +45,15 @@ impl StatusLine {
                 }
             }
             Self::clear();
+            if let Some(path) = unfinished
+                && let Err(error) = files::remove_file(&path)
+            {
+                output::note(&format!("failed to delete {}: {error}", path.display()));
+            }
             output::note(&format!("interrupted ({}); {advice}", line.lock()));
             std::process::exit(1);
-        });
+        };
+        std::thread::Builder::new().name("signals".to_owned()).spawn(move || runtime.block_on(report))?;
         Ok(status)
     }
 

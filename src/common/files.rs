@@ -41,6 +41,11 @@ impl AtomicFile {
         Ok(Self { temporary, path: path.to_owned() })
     }
 
+    /// Returns the name that the file has until it is committed.
+    pub fn temporary_path(&self) -> &Path {
+        self.temporary.path()
+    }
+
     /// Returns the open file.
     pub fn file(&self) -> &File {
         self.temporary.as_file()
@@ -51,9 +56,20 @@ impl AtomicFile {
     /// # Errors
     /// Fails if the file cannot be synced or renamed, or its directory cannot be synced.
     pub fn commit(self) -> io::Result<()> {
+        let path = self.path.clone();
+        self.publish()?;
+        sync_directory_of(&path)
+    }
+
+    /// Like [`Self::commit`], but a power failure may restore the old file. This works in a directory that can be
+    /// written but not read.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be synced or renamed.
+    pub fn publish(self) -> io::Result<()> {
         self.file().sync_all()?;
         self.temporary.persist(&self.path)?;
-        sync_directory_of(&self.path)
+        Ok(())
     }
 
     /// Like [`Self::commit`], but never replaces a file.

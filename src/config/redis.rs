@@ -113,7 +113,7 @@ impl std::str::FromStr for RedisUrl {
     fn from_str(text: &str) -> Result<Self, Invalid> {
         // The error message must not reveal the password.
         Url::parse(text).ok().and_then(|url| Self::from_url(&url)).ok_or_else(|| {
-            let allowed = "redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], rediss://... for TLS, or unix:///PATH";
+            let allowed = "redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], rediss://... for TLS, or unix:///PATH; in a password, write # as %23, / as %2F and ? as %3F";
             Invalid::new("Redis address", "***", allowed)
         })
     }

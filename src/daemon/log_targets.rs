@@ -9,6 +9,10 @@ pub(crate) fn translate(filters: &str) -> String {
     let mut translated = Vec::new();
     for filter in filters.split(',') {
         let Some(path) = filter.trim().strip_prefix("dynamomini::") else { continue };
+        if path.starts_with("audit") {
+            // The audit log is a target of its own, and not a crate.
+            continue;
+        }
         translated.push(match path.strip_prefix("transport") {
             Some(rest) => format!("dynamomini::net{rest}"),
             None => format!("dynamomini_{path}"),

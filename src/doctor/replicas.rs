@@ -87,8 +87,7 @@ fn divergence(report: &NodeReport, counts: &[(NodeName, u64)], evidence: String,
 fn rejected_records(report: &NodeReport) -> Option<Finding> {
     let counts = &report.details.repair.rejected;
     let evidence = format!("partitions in which one replica rejects the other's records: {}", partitions(counts));
-    let remedy = "search the first node's log for `replicas differ`; a replica may be out of disk space or memory, or run an \
-                  older release that does not support the record format";
+    let remedy = "search the first node's log for `replicas differ`; a replica may be out of disk space or memory";
     divergence(report, counts, evidence, remedy)
 }
 

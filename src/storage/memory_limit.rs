@@ -193,7 +193,10 @@ fn measure(configured_limit: Option<u64>) -> Option<MemoryUsage> {
     // This is `RssAnon` of /proc/self/status, which costs much more to read.
     let pages = StatM::from_file("/proc/self/statm").ok()?;
     let used = pages.resident.saturating_sub(pages.shared).saturating_mul(rustix::param::page_size() as u64);
-    let physical = Meminfo::from_file("/proc/meminfo").ok().map(|memory| memory.mem_total);
+    let system = rustix::system::sysinfo();
+    let installed = system.totalram.saturating_mul(system.mem_unit.into());
+    // LXC shows a container's limit only in /proc/meminfo. Other sandboxes omit lines that the parser requires.
+    let physical = Some(Meminfo::from_file("/proc/meminfo").map_or(installed, |memory| memory.mem_total));
     Some(MemoryUsage { used, limit: smallest_limit(configured_limit, physical, &read_kernel_file)? })
 }
 

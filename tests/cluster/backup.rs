@@ -12,9 +12,10 @@ use bytes::Bytes;
 use dynamomini::client::{Client, GetOptions, PutOptions, ScanOptions, SetOptions};
 use dynamomini_backup::rdb;
 use dynamomini_collections as collections;
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::processes::{Cluster, eventually, has_redis, output, program, stderr};
+use crate::processes::{Cluster, eventually, has_redis, output, program, send_signal, stderr};
 use crate::redis::{Server, send_command};
 
 /// The number of keys that stay unchanged during the backup. They fill more than one block.
@@ -265,6 +266,30 @@ async fn commands_report_exactly_what_they_did() {
     assert!(next["after"].is_null(), "{next}");
     cli(&cluster, &["backup", "verify", &backups, "--run", &next["run"].to_string()]).await;
     failure(&cluster, &["backup", "verify", &backups]).await;
+}
+
+/// The export waits for a backup that never arrives, so the signal finds it half way.
+#[tokio::test]
+async fn interrupted_export_leaves_no_file() {
+    for signal in [Signal::INT, Signal::TERM] {
+        let dir = tempfile::tempdir().unwrap();
+        let pipe = dir.path().join("backup");
+        let file = dir.path().join("export.jsonl");
+        rustix::fs::mkfifoat(rustix::fs::CWD, &pipe, rustix::fs::Mode::RWXU).unwrap();
+        let arguments = ["export", file.to_str().unwrap(), "--backup", pipe.to_str().unwrap()];
+        let mut export = program(&arguments).spawn().unwrap();
+
+        let mut writer = None;
+        eventually("the export opens the backup", async || {
+            writer = tokio::net::unix::pipe::OpenOptions::new().open_sender(&pipe).ok();
+            writer.is_some()
+        })
+        .await;
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "the export has not started its file");
+        send_signal(export.id(), signal);
+        assert!(!export.wait().unwrap().success());
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "the export has left its file behind");
+    }
 }
 
 async fn check_export_from_backup(cluster: &Cluster, backups: &str, file: &str) {

@@ -360,7 +360,7 @@ fn redis_engine_settings_are_validated() {
         (
             "r1",
             "url = \"redis://u:hunter2@h:port\"",
-            "D/r1.toml:16: storage.redis.url: Redis address \"***\" is not valid: redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], rediss://... for TLS, or unix:///PATH",
+            "D/r1.toml:16: storage.redis.url: Redis address \"***\" is not valid: redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], rediss://... for TLS, or unix:///PATH; in a password, write # as %23, / as %2F and ? as %3F",
         ),
         (
             "r2",
