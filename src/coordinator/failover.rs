@@ -8,8 +8,8 @@
 
 use std::time::Duration;
 
-use dynamomini_membership::members::peers::{CallOptions, PeerError};
 use dynamomini_handles::NodeHandles;
+use dynamomini_membership::members::peers::{CallOptions, PeerError};
 use dynamomini_model::types::NodeId;
 use dynamomini_replica::read_gate::ReadScope;
 use dynamomini_wire::rpc::Request;

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use dynamomini_handles::NodeHandles;
 use dynamomini_membership::members::peer::PeerState;
 use dynamomini_membership::members::peers::CallOptions;
-use dynamomini_handles::NodeHandles;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::record;
 use dynamomini_model::types::{EvictionPolicy, NodeId, PartitionId};

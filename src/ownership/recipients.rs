@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use dynamomini_membership::members::peer::PeerState;
 use dynamomini_handles::NodeHandles;
+use dynamomini_membership::members::peer::PeerState;
 use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::NodeId;
 use dynamomini_placement::view::ClusterView;

@@ -18,8 +18,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dynamomini_common::env::{millis, pause, track};
-use dynamomini_membership::members::peers::{CallOptions, Peers, unexpected};
 use dynamomini_handles::NodeHandles;
+use dynamomini_membership::members::peers::{CallOptions, Peers, unexpected};
 use dynamomini_model::types::NodeId;
 use dynamomini_wire::rpc::{Reply, Request};
 use dynamomini_wire::tasks::{TaskKind, TaskOrder, TasksRequest};

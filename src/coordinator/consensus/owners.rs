@@ -1,7 +1,7 @@
 //! Decides which owners of a key can vote, and which of them should propose.
 
-use dynamomini_membership::members::peer::{Access, PeerState};
 use dynamomini_handles::NodeHandles;
+use dynamomini_membership::members::peer::{Access, PeerState};
 use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::{NamespacePolicy, NodeId};
 use dynamomini_placement::quorum::Quorum;

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use dynamomini_common::env::Env;
 use dynamomini_coordinator::{Coordinator, ReplicaTimeouts};
+use dynamomini_handles::NodeHandles;
 use dynamomini_membership::members::gossip::{Gossip, GossipParts};
 use dynamomini_membership::members::peers::Peers;
 use dynamomini_membership::members::views::Views;
 use dynamomini_membership::swim::Config;
-use dynamomini_handles::NodeHandles;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::{ClusterName, Namespace, NamespacePolicy, Partitions, Site};
 use dynamomini_placement::layout::Layout;
