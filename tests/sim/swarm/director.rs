@@ -371,7 +371,8 @@ impl Director {
         if has_corrupt_records {
             self.read_everything().await;
         }
-        let (started, mut may_accept_loss) = (Instant::now(), has_corrupt_records);
+        let started = Instant::now();
+        let mut may_accept_loss = has_corrupt_records || self.injector.has_lied_about_syncs();
         // The timeline's views lack the namespaces that were created during the run.
         let view = |cluster: &Cluster| {
             cluster

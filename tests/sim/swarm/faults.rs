@@ -538,6 +538,12 @@ impl Injector {
         self.timeline.impairments.iter().any(|one| one.fault == Fault::Corrupt && one.end == Duration::MAX)
     }
 
+    /// Checks whether a disk has lied about syncs. The power cut that follows can tear values in frames that count as
+    /// synced, which leaves corrupt records.
+    pub(super) fn has_lied_about_syncs(&self) -> bool {
+        self.timeline.impairments.iter().any(|one| one.fault == Fault::LyingSyncs)
+    }
+
     /// Records that all replicas agree, so that any node may lose data again.
     pub(super) fn forget_losses(&mut self, now: Duration) {
         self.loss = None;
