@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use dynamomini_common::meter::micros;
 use dynamomini_model::types::{Namespace, NodeName, PartitionId};
 use dynamomini_placement::ring::Ring;
 use dynamomini_placement::view::ClusterView;
@@ -17,6 +18,8 @@ use crate::target::Target;
 
 /// The minimum round-trip time that is assumed between sites. A client may have no connection on which to measure it.
 pub(crate) const BETWEEN_SITES_RTT: Duration = Duration::from_millis(150);
+/// The time after its last response for which a suspect node still counts as reachable, if it is connected.
+const REACHABLE_AFTER_RESPONSE: Duration = Duration::from_secs(1);
 
 /// The set of nodes that may serve a request.
 #[derive(Debug, Clone, Copy)]
@@ -82,11 +85,16 @@ impl<'a> NodeOrder<'a> {
         self.table.as_ref().map(|table| &*table.view)
     }
 
-    /// Checks whether a node may still serve the request. That is unlikely once it has failed to respond to this client.
+    /// Checks whether a node may still serve the request. That is unlikely once it has failed to respond to this client,
+    /// unless it has responded recently. A silence of a few round trips is enough to make a busy node suspect.
     pub(crate) fn may_reach(&self, node: &NodeName) -> bool {
         let Some(table) = self.table.as_ref().filter(|_| !self.is_single()) else { return false };
+        // A node that has never responded has the time 0.
+        let recently = self.routes.now_us().saturating_sub(micros(REACHABLE_AFTER_RESPONSE)).max(1);
         let is_usable = |(index, target): (usize, &Arc<Target>)| {
-            table.in_site[index] && target.label == node.as_str() && target.state() < NodeState::Suspect
+            table.in_site[index]
+                && target.label == node.as_str()
+                && (target.state() < NodeState::Suspect || target.link.is_up() && target.responded_since(recently))
         };
         table.targets.iter().enumerate().any(is_usable)
     }
