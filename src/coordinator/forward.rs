@@ -127,6 +127,10 @@ impl Forwarding {
                             return self.leave(node, error.into(), step);
                         }
                     }
+                    // Gossip takes seconds to report a disk that hangs, and the retry must not wait for that disk again.
+                    if matches!(error, ServeError::Deadline(_)) {
+                        step.shared.peers.avoid(node);
+                    }
                     let is_in_doubt = self.attempts.in_doubt() > 0 || error.may_have_applied();
                     if self.failover != Failover::Supersede || !is_in_doubt {
                         return Forward::Finish(Err(error));

@@ -219,7 +219,7 @@ impl KeyWrite {
             let is_healthy = peer.state() == PeerState::Responsive
                 && peer.accepts(Access::Write)
                 && peer.storage() != StorageHealth::CatchingUp;
-            (!is_healthy, settings.view.is_remote(*owner))
+            (!is_healthy, peer.storage() == StorageHealth::Slow, settings.view.is_remote(*owner))
         });
         others
     }
