@@ -34,7 +34,6 @@ use dynamomini_storage::{StorageKey, StoreError};
 use dynamomini_wire::sync::TreeId;
 pub use member::serve;
 pub use status::{Blocker, status};
-use tokio::time::Instant;
 
 /// The name of the job that runs the rounds.
 pub(super) const JOB: &str = "reap";
@@ -48,9 +47,9 @@ pub(super) struct GcState {
     rounds: u64,
     /// The error that ended the latest round, if this node coordinated it.
     last_error: Option<String>,
-    /// The time at which a survey first found overdue tombstones. A tombstone is overdue if a round should already have
-    /// removed it. This field is reset to `None` whenever a survey finds no overdue tombstones.
-    overdue_since: Option<Instant>,
+    /// How long the surveys have found overdue tombstones without a known cause. A tombstone is overdue if a round should
+    /// already have removed it. This field is `None` if the latest survey found no such tombstones.
+    overdue_for: Option<Duration>,
     /// The store's remaining memory since collection has been blocked.
     memory: Option<status::MemoryTrend>,
 }

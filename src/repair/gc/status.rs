@@ -65,7 +65,8 @@ impl From<GcStatus> for GcReport {
 
 pub fn status(repairer: &Repairer) -> GcStatus {
     let tombstones = repairer.replica.trees().garbage(|garbage| garbage.total().dead);
-    let blocked = if absence::has_due_tombstones(repairer) { obstacle(repairer) } else { None };
+    let blocked =
+        if absence::has_due_tombstones(repairer) { obstacle(repairer).or_else(|| stalled(repairer)) } else { None };
     let memory_lasts = repairer.gc.lock().memory.filter(|_| blocked.is_some()).and_then(MemoryTrend::lasts);
     GcStatus { tombstones, blocked, memory_lasts }
 }
@@ -124,7 +125,7 @@ fn down_problem(repairer: &Repairer) -> String {
 }
 
 /// Returns the first obstacle that this node can see.
-fn obstacle(repairer: &Repairer) -> Option<(Blocker, String)> {
+pub(super) fn obstacle(repairer: &Repairer) -> Option<(Blocker, String)> {
     let view = repairer.view();
     let find = |blocker, problem: &str, applies: fn(&PeerSnapshot) -> bool| {
         let member = other_participants(&view).find(|member| applies(&repairer.peer(*member)))?;
@@ -147,7 +148,6 @@ fn obstacle(repairer: &Repairer) -> Option<(Blocker, String)> {
                 !is_healthy(peer.storage())
             })
         })
-        .or_else(|| stalled(repairer))
 }
 
 /// Checks whether a store can take part in a round. A read-only store can, because the purge frees space.
@@ -157,7 +157,7 @@ fn is_healthy(health: StorageHealth) -> bool {
 
 fn stalled(repairer: &Repairer) -> Option<(Blocker, String)> {
     let state = repairer.gc.lock();
-    state.overdue_since.filter(|since| since.elapsed() >= STALLED_AFTER)?;
+    state.overdue_for.filter(|time| *time >= STALLED_AFTER)?;
     let description = match &state.last_error {
         Some(error) => format!("the last round failed: {error}"),
         None => "the nodes are overloaded, replicas differ, a fallback node holds undelivered records, or a member \

@@ -14,10 +14,9 @@ use dynamomini_replica::summary::{Pacer, RecordInfo};
 use dynamomini_replica::trees::copies_of;
 use dynamomini_storage::StoreError;
 use dynamomini_wire::sync::TreeId;
-use tokio::time::Instant;
 
 use crate::gc::owned_trees;
-use crate::gc::status::update_memory_trend;
+use crate::gc::status::{obstacle, update_memory_trend};
 use crate::{Repairer, limits};
 
 /// The delay before the first survey, so that it does not compete with the scan that builds the hash trees.
@@ -51,7 +50,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
             }
         }
 
-        update_overdue(&repairer);
+        update_overdue(&repairer, interval);
         update_memory_trend(&repairer).await;
         pause(interval).await;
     }
@@ -94,11 +93,15 @@ async fn survey(
 
 /// Tracks how long tombstone collection has been overdue on this node. Collection is overdue while the oldest tombstone
 /// is well past the age at which it may be removed.
-fn update_overdue(repairer: &Repairer) {
+///
+/// A known obstacle resets the time, because the rounds need several minutes to catch up after it has gone. The time
+/// advances by one `interval` per survey, so that it excludes any period in which this process was suspended.
+fn update_overdue(repairer: &Repairer, interval: Duration) {
     let Some(reap_after) = repairer.reap_after else { return };
     let oldest = repairer.replica.trees().garbage(|garbage| garbage.total().oldest);
     let is_overdue = repairer.env.wall_ms().saturating_sub(oldest) > millis(reap_after + 2 * limits::GC_GRACE);
+    let is_unexplained = is_overdue && obstacle(repairer).is_none();
 
     let mut state = repairer.gc.lock();
-    state.overdue_since = is_overdue.then(|| state.overdue_since.unwrap_or_else(Instant::now));
+    state.overdue_for = is_unexplained.then(|| state.overdue_for.map_or(Duration::ZERO, |time| time + interval));
 }
