@@ -16,7 +16,6 @@ pub mod permission;
 pub mod rate_limits;
 #[cfg(feature = "server")]
 pub mod record;
-#[cfg(feature = "server")]
 pub mod storage_health;
 pub mod types;
 pub mod version;
