@@ -13,6 +13,9 @@ use dynamomini_model::types::NodeId;
 const SUSPECT_MS: u64 = 100;
 /// The interval at which such a clock is read.
 pub(super) const RECHECK_MS: u64 = 1_000;
+/// The interval at which the other clocks are read meanwhile. Those that agree with the host's may be the wrong ones, and
+/// may be corrected too.
+const RECHECK_AGREEING_MS: u64 = 5_000;
 
 /// A reading of a member's clock. It was taken at some time between the request and the response, so it is a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,8 +94,8 @@ impl Readings {
     /// Checks whether a peer's clock should be read.
     pub(super) fn is_due(&self, node: NodeId, now_ms: i64) -> bool {
         self.peers.get(&node).is_none_or(|reading| {
-            reading.sent_ms < self.stepped_ms
-                || reading.contradicts(self.host) && now_ms.abs_diff(reading.sent_ms) >= RECHECK_MS
+            let interval_ms = if reading.contradicts(self.host) { RECHECK_MS } else { RECHECK_AGREEING_MS };
+            reading.sent_ms < self.stepped_ms || now_ms.abs_diff(reading.sent_ms) >= interval_ms && self.has_suspect()
         })
     }
 
@@ -224,13 +227,15 @@ mod tests {
     }
 
     #[test]
-    fn only_wrong_clocks_are_read_again() {
+    fn clocks_are_read_again_only_while_one_is_wrong() {
         let mut readings = three_nodes(HOUR, 0);
         readings.record_peer(B, reading(50, 0), BOTH);
-        assert_eq!(
-            [readings.is_due(A, 999), readings.is_due(A, 1_000), readings.is_due(B, HOUR)],
-            [false, true, false]
-        );
+        assert_eq!([readings.is_due(A, 999), readings.is_due(A, 1_000)], [false, true]);
+        assert_eq!([readings.is_due(B, 4_999), readings.is_due(B, 5_000)], [false, true]);
+
+        let mut readings = three_nodes(0, 0);
+        readings.record_peer(B, reading(50, 0), BOTH);
+        assert_eq!([readings.is_due(A, HOUR), readings.is_due(B, HOUR)], [false, false]);
     }
 
     #[test]
