@@ -25,7 +25,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::election::{Election, Poll, Vote, offers_to_resign};
@@ -74,7 +74,7 @@ pub(super) struct Elector {
     /// The time until which the sequencer's silence is put down to a long batch.
     busy_until: Mutex<Option<Instant>>,
     /// The latest poll. The lock is held during a poll, so that all waiting bundles share it.
-    latest_poll: tokio::sync::Mutex<Option<Arc<PollResult>>>,
+    latest_poll: Arc<tokio::sync::Mutex<Option<Arc<PollResult>>>>,
 }
 
 impl Elector {
@@ -85,7 +85,7 @@ impl Elector {
             election: Mutex::default(),
             changed: Notify::new(),
             busy_until: Mutex::default(),
-            latest_poll: tokio::sync::Mutex::default(),
+            latest_poll: Arc::default(),
         }
     }
 
@@ -244,11 +244,38 @@ impl Elector {
     /// callers share one poll.
     pub(super) async fn poll(self: &Arc<Self>) -> Arc<PollResult> {
         let called = Instant::now();
-        let mut latest = self.latest_poll.lock().await;
+        let latest = self.latest_poll.clone().lock_owned().await;
         if let Some(result) = latest.as_ref().filter(|result| result.ended > called) {
             return result.clone();
         }
 
+        // The caller is usually the oldest waiting bundle, which may end before the poll does. If the poll ended
+        // with it, the next bundle would start over, and no poll might ever finish.
+        let poll = self.clone().run_poll(latest).boxed().shared();
+        let (elector, detached, sequencer) = (self.clone(), poll.clone(), self.sequencer());
+        self.coordinator.env.spawn("atomic-election", async move {
+            tokio::select! {
+                biased;
+                _ = detached => {}
+                () = elector.wait_for_successor(sequencer) => {}
+                () = elector.coordinator.env.stopped() => {}
+            }
+        });
+        poll.await
+    }
+
+    async fn wait_for_successor(&self, sequencer: Option<NodeId>) {
+        loop {
+            let changed = self.changed.notified();
+            if self.sequencer() != sequencer {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Runs one poll, applies its result and stores it in `latest`.
+    async fn run_poll(self: Arc<Self>, mut latest: OwnedMutexGuard<Option<Arc<PollResult>>>) -> Arc<PollResult> {
         let result = Arc::new(self.collect_votes().await);
         let coordinator = &self.coordinator;
         let elected = self.election.lock().finish_poll(&result.poll, coordinator.id, coordinator.env.wall_ms());

@@ -13,7 +13,7 @@ pub(crate) const CLIENT_WINDOW_MIN: usize = 64;
 /// operation for every [`CLIENT_OPERATION_BYTES`] of its size.
 pub const CLIENT_OPERATIONS_MAX: usize = 16 * 1024;
 /// Request size that counts as one operation towards [`CLIENT_OPERATIONS_MAX`].
-pub(crate) const CLIENT_OPERATION_BYTES: usize = 16 * 1024;
+pub const CLIENT_OPERATION_BYTES: usize = 16 * 1024;
 /// Maximum number of concurrent attempts of one operation, on different nodes.
 pub(crate) const CLIENT_ATTEMPTS_MAX: usize = 3;
 /// Maximum number of non-owner nodes that a client tries in one pass over the nodes, after all owners of the key have
@@ -22,7 +22,7 @@ pub(crate) const CLIENT_NON_OWNERS_MAX: usize = 4;
 /// Maximum number of concurrent updates of one key by one client. Further updates wait.
 pub const KEY_UPDATES_MAX: u32 = 8;
 /// Number of keys for which a client remembers its writer IDs. At this number, it forgets all that are not in use.
-pub(crate) const UPDATED_KEYS_MAX: usize = 16 * 1024;
+pub const UPDATED_KEYS_MAX: usize = 16 * 1024;
 /// Number of keys for which a session remembers a context. The least recently used ones are evicted.
 pub const SESSION_KEYS_MAX: usize = 64 * 1024;
 /// Number of keys in a session token. It holds the most recently used ones.
