@@ -174,7 +174,7 @@ async fn poll(base: Arc<Coordinator>, nodes: Vec<NodeId>, responses: Responses) 
 
 /// Delays a bundle that may add data for as long as this node is behind with evicting from its namespace.
 pub(super) async fn wait_for_evictions(coordinator: &Coordinator, place: &Place, bundle: &Bundle, deadline: Instant) {
-    let is_behind = || coordinator.replica.usage().is_behind(&place.register.storage_key.key);
+    let is_behind = || coordinator.replica.is_eviction_behind(&place.register.storage_key.key);
     let may_add = |(transaction, _): &(Transaction, u64)| match transaction {
         Transaction::Commands { may_write, .. } => *may_write,
         Transaction::Put(_, write) => write.value.is_some(),

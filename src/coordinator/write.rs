@@ -116,7 +116,7 @@ impl QuorumWrite {
     /// Checks whether the client must wait for this node's evictions, and still has time for that.
     fn outpaces_eviction(&self, step: &Step<'_>) -> bool {
         let write = &self.write;
-        if write.is_delete || !step.shared.replica.usage().is_behind(&write.location.storage_key.key) {
+        if write.is_delete || !step.shared.replica.is_eviction_behind(&write.location.storage_key.key) {
             return false;
         }
         let scope = &write.request.scope;

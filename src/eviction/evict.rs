@@ -143,7 +143,8 @@ pub(super) async fn run(atomic: Arc<AtomicNamespaces>) {
             due.append(&mut deferred);
             retry_at = Instant::now() + INTERVAL;
         }
-        if shortage != Shortage::default() || measured.elapsed() >= SHORTAGE_INTERVAL {
+        let is_short = shortage != Shortage::default() || coordinator.replica.throttles_caches();
+        if is_short || measured.elapsed() >= SHORTAGE_INTERVAL {
             // The passes must keep running, because one of them may be reconnecting to the store.
             let mut measurement = pin!(coordinator.replica.shortage());
             let result = loop {
@@ -289,13 +290,12 @@ impl Evictor {
         cache: Tracked,
         shortage: NamespaceUsage,
     ) -> Finished {
-        let usage = atomic.coordinator().replica.usage();
         let permit = permits.acquire().await;
         let evicted = self.pass(atomic, &view, &cache, shortage).await;
         drop(permit);
 
         // While writes wait, none of them would cause the next pass.
-        let is_behind = usage.is_behind(&cache.keyspace.key(b""));
+        let is_behind = atomic.coordinator().replica.is_eviction_behind(&cache.keyspace.key(b""));
         if evicted == 0 || evicted < limits::EVICTION_BATCH_MAX / 8 && !is_behind {
             sleep(BATCH_DELAY).await;
         }
@@ -367,7 +367,7 @@ impl Evictor {
             self.failing_since = None;
             usage.set_stuck(keyspace, false);
             // Writes must not outpace the evictions of the other owners either.
-            usage.set_throttle(keyspace, Throttle::FarAboveQuota);
+            usage.set_throttle(keyspace, Throttle::FarAboveLimit);
             return 0;
         }
 
@@ -375,7 +375,7 @@ impl Evictor {
         let source = Source { keyspace, policy: cache.quota.eviction, ring, partitions, must_free_space };
         let average_bytes = total.bytes.checked_div(total.keys).unwrap_or(0).max(1);
         let is_short = shortage.keys.max(shortage.bytes / average_bytes) > total.keys / 200;
-        usage.set_throttle(keyspace, if is_short { Throttle::Always } else { Throttle::FarAboveQuota });
+        usage.set_throttle(keyspace, if is_short { Throttle::Always } else { Throttle::FarAboveLimit });
         let began = Instant::now();
         let result = self.evict(atomic, source, wanted, average_bytes).await;
         track("evict keys", keyspace.namespace(), &result);
@@ -394,7 +394,7 @@ impl Evictor {
             // namespace, the failed deletes have repaired those records.
             Ok(0) if register.is_some() => usage.set_throttle(keyspace, Throttle::Never),
             Ok(1..) => {}
-            Ok(_) | Err(_) => usage.set_throttle(keyspace, Throttle::FarAboveQuota),
+            Ok(_) | Err(_) => usage.set_throttle(keyspace, Throttle::FarAboveLimit),
         }
         result.unwrap_or(0)
     }

@@ -157,6 +157,16 @@ impl Replica {
         self.engine.memory_state().pressure >= MemoryPressure::High
     }
 
+    /// Checks whether the store is so close to its memory limit that writes to caches wait for evictions.
+    pub fn throttles_caches(&self) -> bool {
+        self.engine.memory_state().throttles_caches
+    }
+
+    /// Checks whether the cache of a namespaced key has fallen behind with evicting.
+    pub fn is_eviction_behind(&self, key: &[u8]) -> bool {
+        self.usage.is_behind(key, || self.engine.memory_state())
+    }
+
     /// Records that a client has read a key.
     pub fn record_read(&self, key: &[u8]) {
         self.usage.record_read(key, || self.env.wall_ms());

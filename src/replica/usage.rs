@@ -10,6 +10,7 @@ use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::record;
 use dynamomini_model::types::{NamespaceUsage, PartitionId, Partitions, Quota};
+use dynamomini_storage::MemoryState;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -38,7 +39,8 @@ pub struct Tracked {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Throttle {
     Never,
-    FarAboveQuota,
+    /// The cache is far above its quota, or has keys whose memory the store urgently needs.
+    FarAboveLimit,
     Always,
 }
 
@@ -115,13 +117,15 @@ impl Limits {
         self.quota.is_cache() && (is_over_quota || self.is_stuck)
     }
 
-    fn is_behind(&self, estimate: impl FnOnce() -> Option<NamespaceUsage>) -> bool {
+    fn is_behind(&self, is_memory_short: bool, estimate: impl FnOnce() -> Option<NamespaceUsage>) -> bool {
         if self.is_stuck || !self.quota.is_cache() {
             return false;
         }
         match self.throttle {
             Throttle::Never => false,
-            Throttle::FarAboveQuota => estimate().is_some_and(|usage| is_far_above(self.quota, usage)),
+            Throttle::FarAboveLimit => {
+                estimate().is_some_and(|usage| is_far_above(self.quota, usage) || is_memory_short && usage.keys > 0)
+            }
             Throttle::Always => true,
         }
     }
@@ -296,13 +300,14 @@ impl UsageTable {
     }
 
     /// Checks whether the cache of a namespaced key has fallen behind with evicting.
-    pub fn is_behind(&self, key: &[u8]) -> bool {
+    pub(super) fn is_behind(&self, key: &[u8], memory: impl FnOnce() -> MemoryState) -> bool {
         if !self.is_active() {
             return false;
         }
+        let is_memory_short = memory().throttles_caches;
         let keyspaces = self.keyspaces.lock();
         let tracked = record::keyspace_of(key).and_then(|name| keyspaces.get_key_value(name));
-        tracked.is_some_and(|(keyspace, limits)| limits.is_behind(|| self.estimate(keyspace)))
+        tracked.is_some_and(|(keyspace, limits)| limits.is_behind(is_memory_short, || self.estimate(keyspace)))
     }
 
     /// Records the read of a key, if its keyspace evicts the least recently used keys.

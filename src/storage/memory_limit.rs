@@ -69,6 +69,8 @@ pub struct MemoryState {
     pub pressure: MemoryPressure,
     /// Whether the node trades speed for memory.
     pub is_tight: bool,
+    /// Whether writes to caches wait for evictions, because their values would soon fill the memory.
+    pub throttles_caches: bool,
     /// Whether not even a tombstone may add a key to the index.
     pub is_exhausted: bool,
 }
@@ -196,16 +198,12 @@ fn measure(configured_limit: Option<u64>) -> Option<MemoryUsage> {
     let system = rustix::system::sysinfo();
     let installed = system.totalram.saturating_mul(system.mem_unit.into());
     // LXC shows a container's limit only in /proc/meminfo. Other sandboxes omit lines that the parser requires.
-    let physical = Some(Meminfo::from_file("/proc/meminfo").map_or(installed, |memory| memory.mem_total));
-    Some(MemoryUsage { used, limit: smallest_limit(configured_limit, physical, &read_kernel_file)? })
+    let physical = Meminfo::from_file("/proc/meminfo").map_or(installed, |memory| memory.mem_total);
+    Some(MemoryUsage { used, limit: smallest_limit(configured_limit, physical, &read_kernel_file) })
 }
 
-fn smallest_limit(
-    configured: Option<u64>,
-    physical: Option<u64>,
-    read: &impl Fn(&Path) -> Option<String>,
-) -> Option<u64> {
-    [configured, cgroup_limit(read), physical].into_iter().flatten().min()
+fn smallest_limit(configured: Option<u64>, physical: u64, read: &impl Fn(&Path) -> Option<String>) -> u64 {
+    [configured, cgroup_limit(read)].into_iter().flatten().fold(physical, u64::min)
 }
 
 /// Returns the smallest memory limit of the process's cgroup and its ancestors, for cgroup v1 or v2.
@@ -247,7 +245,7 @@ mod tests {
             let file = files.iter().find(|(name, _)| Path::new(name) == path);
             file.map(|(_, text)| (*text).to_owned())
         };
-        smallest_limit(configured, Some(1_024_000), &read).unwrap()
+        smallest_limit(configured, 1_024_000, &read)
     }
 
     #[test]

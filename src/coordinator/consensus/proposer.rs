@@ -277,7 +277,7 @@ impl Proposer {
                 < limits::EVICTION_WAIT_MAX.min(first.deadline.saturating_duration_since(step.now) / 2)
         };
         if !self.paxos.batch.is_from_leader()
-            && shared.replica.usage().is_behind(&round.key.key)
+            && shared.replica.is_eviction_behind(&round.key.key)
             && self.paxos.batch.operations.iter().all(may_add)
             && may_wait()
         {

@@ -77,7 +77,7 @@ impl MemoryLimiter {
         let next_sample = index_bytes + usage.sample_interval();
         let is_tight = usage.is_tight(state.memory.is_tight, cache_bytes);
         let is_exhausted = pressure == MemoryPressure::Critical && usage.is_at_ceiling();
-        let memory = MemoryState { pressure, is_tight, is_exhausted };
+        let memory = MemoryState { pressure, is_tight, throttles_caches: false, is_exhausted };
         let index_target = Some(usage.index_target(state.index_target, cache_bytes, peak_index_bytes));
         *state = State { usage: Some(usage), memory, index_target, peak_index_bytes, next_sample };
         drop(state);

@@ -3,7 +3,7 @@
 use redis::aio::MultiplexedConnection;
 
 use crate::StoreError;
-use crate::redis::disk::{DiskSpace, Purpose, locate};
+use crate::redis::disk::{DiskSpace, Persistence, Purpose, locate};
 use crate::redis::failure::Failure;
 use crate::redis::link::Link;
 use crate::redis::server::ServerInfo;
@@ -12,8 +12,8 @@ impl Link {
     /// Starts or stops watching the disk, according to the server's configuration. Returns a measurement if the disk is
     /// watched.
     pub(super) async fn watch_disk(&self, server: &ServerInfo) -> Option<DiskSpace> {
-        let (dir, space) = locate(self.dialer.is_local, server, &self.env).await.unzip();
-        self.disk.lock().dir = dir;
+        let (files, space) = locate(self.dialer.is_local, server, &self.env).await.unzip();
+        self.disk.lock().files = files;
         space
     }
 
@@ -38,15 +38,15 @@ impl Link {
 
     /// Measures the disk if it is watched, and requests a rewrite if space is short.
     pub(super) async fn measure_disk(&self) -> Result<Option<DiskSpace>, StoreError> {
-        let Some(dir) = self.disk.lock().dir.clone() else { return Ok(None) };
+        let Some(files) = self.disk.lock().files.clone() else { return Ok(None) };
         let mut session = self.session().await?;
         let server = ServerInfo::query_sections(&mut session.connection, &["memory", "persistence"]).await;
         let server = server.map_err(|error| self.handle_failure(&session, Failure::of(&error)))?;
 
-        let space = self.env.blocking(move || DiskSpace::read(&dir, server.append_only_file()?).ok()).await.flatten();
+        let space = self.env.blocking(move || DiskSpace::read(&files, Persistence::of(&server)?).ok()).await.flatten();
         let Some(mut space) = space else {
             // The next check of the server's configuration looks for the disk again.
-            self.disk.lock().dir = None;
+            self.disk.lock().files = None;
             return Ok(None);
         };
         if space.should_rewrite() {

@@ -31,12 +31,13 @@ use crate::redis::audit::{RECORDS_MISSING, audit};
 use crate::redis::call::run;
 use crate::redis::disk::{DiskBudget, DiskSpace};
 use crate::redis::failure::{Failure, connection_remedy};
+use crate::redis::memory::MemoryBudget;
 use crate::redis::scripts;
 use crate::redis::scripts::{Guard, Meta, Reply, Scripts};
 use crate::redis::sentinel::{Comparison, Sentinel};
 use crate::redis::server::ServerInfo;
 use crate::redis::write_cache::WriteCache;
-use crate::{MemoryState, OpenError, RedisConfig, RedisSecrets, RedisTls, StoreError, epoch, limits};
+use crate::{OpenError, RedisConfig, RedisSecrets, RedisTls, StoreError, epoch, limits};
 
 /// Opens connections to the server, with the configured address, credentials and timeouts.
 #[derive(Debug)]
@@ -230,8 +231,7 @@ pub(super) struct Link {
     /// Whether the previous process ended uncleanly.
     pub(super) had_unclean_shutdown: bool,
     pub(super) session: Mutex<Option<ServerSession>>,
-    /// The restrictions that follow from the latest measurement of the server's memory.
-    pub(super) memory: Mutex<MemoryState>,
+    pub(super) memory: Mutex<MemoryBudget>,
     pub(super) disk: Mutex<DiskBudget>,
     /// Serializes writes.
     pub(super) write_lock: tokio::sync::Mutex<()>,

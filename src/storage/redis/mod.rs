@@ -10,7 +10,7 @@
 //! | `open`, `server` | startup, and validation of the server's configuration |
 //! | `link`, `sentinel` | connections, sessions and fencing |
 //! | `audit` | the detection of evicted records |
-//! | `disk` | the free space of a local server |
+//! | `memory`, `disk` | the server's memory, and the free space of a local server |
 //! | `scripts` | the key layout and the Lua scripts |
 //! | `write`, `write_cache` | the write path |
 //! | `headers` | reads that do not need the values |
@@ -26,6 +26,7 @@ mod disk;
 mod failure;
 mod headers;
 mod link;
+mod memory;
 mod open;
 mod scripts;
 mod sentinel;
@@ -53,6 +54,7 @@ use crate::health::Fault;
 use crate::redis::disk::{Purpose, appended_bytes};
 use crate::redis::failure::Failure;
 use crate::redis::link::{Link, ServerSession};
+use crate::redis::memory::ServerMemory;
 use crate::redis::scripts::Reply;
 use crate::redis::server::ServerInfo;
 use crate::{
@@ -176,7 +178,9 @@ impl Redis {
         let bytes = appended_bytes(&batch);
         let write = async {
             self.link.admit(bytes, Purpose::Values).await?;
-            self.link.write(Some(epoch), &batch, options.is_checked).await
+            self.link.write(Some(epoch), &batch, options.is_checked).await?;
+            self.link.charge_memory(bytes).await;
+            Ok(())
         };
         let (written, ()) = join(write, self.link.sample_load()).await;
         if !matches!(written, Err(StoreError::Full(_))) {
@@ -199,7 +203,7 @@ impl Redis {
             return Ok(0);
         }
         let disk = self.link.measure_disk().await?.map_or(u64::MAX, |space| space.room_for(Purpose::Removal));
-        Ok(self.measure_memory().await?.reserve_bytes().min(disk))
+        Ok(self.link.measure_memory().await?.reserve().min(disk))
     }
 
     /// Checks whether a batch without values puts nothing, or changes a record that exists. System records count only in a
@@ -248,36 +252,24 @@ impl Redis {
     }
 
     pub(super) fn memory_state(&self) -> MemoryState {
-        *self.link.memory.lock()
+        self.link.memory.lock().state
     }
 
     pub(super) async fn shortage(&self) -> Result<Shortage, StoreError> {
         let disk = self.link.measure_disk().await?.map_or(0, |space| space.excess_bytes());
-        Ok(Shortage { index_bytes: 0, record_bytes: self.measure_memory().await?.excess_memory().max(disk) })
+        Ok(Shortage { index_bytes: 0, record_bytes: self.link.measure_memory().await?.excess().max(disk) })
     }
 
     pub(super) async fn memory_left(&self) -> Result<Option<u64>, StoreError> {
-        Ok(self.measure_memory().await?.memory_left())
+        Ok(self.link.measure_memory().await?.left())
     }
 
     pub(super) async fn resources(&self) -> Result<Vec<ResourceUsage>, StoreError> {
-        let server = self.measure_memory().await?;
-        let usage = |limit| ResourceUsage {
-            resource: Resource::RedisMemory,
-            used: server.used_memory(),
-            limit,
-            file_system: None,
-        };
+        let memory = self.link.measure_memory().await?;
+        let usage =
+            |limit| ResourceUsage { resource: Resource::RedisMemory, used: memory.used, limit, file_system: None };
         let disk = self.link.measure_disk().await?.map(|space| space.usage());
-        Ok(server.memory_limit().map(usage).into_iter().chain(disk).collect())
-    }
-
-    async fn measure_memory(&self) -> Result<ServerInfo, StoreError> {
-        let session = self.link.session().await?;
-        let server = ServerInfo::query_sections(&mut session.connection.clone(), &["memory"]).await;
-        let server = server.map_err(|error| self.link.handle_failure(&session, Failure::of(&error)))?;
-        self.link.record_memory(&server);
-        Ok(server)
+        Ok(memory.limit.map(usage).into_iter().chain(disk).collect())
     }
 
     pub(super) async fn size(&self) -> Result<StoreSize, StoreError> {
@@ -289,7 +281,7 @@ impl Redis {
         let failed = |error| self.link.handle_failure(&session, Failure::of(&error));
         let system = self.link.scripts.count(Bucket::SYSTEM).query_async(&mut connection).await.map_err(failed)?;
         let server = ServerInfo::query(&mut connection).await.map_err(failed)?;
-        let bytes = server.used_memory();
+        let bytes = ServerMemory::of(&server).used;
         Ok(StoreSize { keys: meta.keys, system, bytes, footprint: bytes })
     }
 
@@ -414,11 +406,6 @@ impl Link {
         ))
     }
 
-    fn record_memory(&self, server: &ServerInfo) {
-        let mut memory = self.memory.lock();
-        *memory = server.memory_state(*memory);
-    }
-
     fn write_rejection(&self) -> StoreError {
         match self.monitor.fault() {
             Some(Fault::Full(reason)) => StoreError::Full(reason),
@@ -465,7 +452,7 @@ impl Link {
     async fn refresh_server_info(&self) {
         let Ok(mut session) = self.session().await else { return };
         let Ok(server) = ServerInfo::query(&mut session.connection).await else { return };
-        self.record_memory(&server);
+        self.memory.lock().record(ServerMemory::of(&server));
 
         if self.watch_disk(&server).await.is_some_and(|space| space.room_for(Purpose::Values) == 0) {
             // An idle node must report a full disk too. The error is that report.

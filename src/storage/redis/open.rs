@@ -13,6 +13,7 @@ use crate::health::HealthMonitor;
 use crate::position_file::{PositionFile, PositionFileState};
 use crate::redis::failure::Failure;
 use crate::redis::link::{Dialer, Link, ReconnectState};
+use crate::redis::memory::ServerMemory;
 use crate::redis::scripts::{Meta, Scripts};
 use crate::redis::sentinel::Sentinel;
 use crate::redis::server::ServerInfo;
@@ -38,7 +39,7 @@ pub(super) async fn open(
     let (mut connection, server) = dialer.dial().await?;
     server.check(&name)?;
     let mut warnings = server.warnings();
-    if server.memory_limit().is_none() {
+    if ServerMemory::of(&server).limit.is_none() {
         let finding = format!("{name} has no maxmemory, so nothing keeps it from running out of memory");
         warnings.push(Warning::new(finding, "set maxmemory to about a third of the host's memory"));
     }

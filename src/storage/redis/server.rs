@@ -3,12 +3,11 @@
 //! The information comes from `INFO` and, if the server permits it, from `CONFIG GET`.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use redis::RedisError;
 use redis::aio::MultiplexedConnection;
 
-use crate::{MemoryPressure, MemoryState, MemoryUsage, OpenError, Warning, limits};
+use crate::{OpenError, Warning};
 
 /// The server's statistics and relevant configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -20,34 +19,24 @@ pub(super) struct ServerInfo {
 }
 
 /// The settings that the engine reads.
-const SETTINGS: [&str; 8] = [
+const SETTINGS: [&str; 10] = [
     "maxmemory-policy",
     "appendonly",
     "appendfsync",
     "no-appendfsync-on-rewrite",
     "save",
+    "repl-diskless-sync",
     "dir",
+    "dbfilename",
     "appenddirname",
     "appendfilename",
 ];
-
-/// The state of a server's append-only file. Sizes are in bytes.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct AppendOnlyFile {
-    pub(super) size: u64,
-    /// The size after the last rewrite, or at startup.
-    pub(super) base_size: u64,
-    /// The memory of the data that the file describes.
-    pub(super) used_memory: u64,
-    /// Whether a rewrite is running or about to start.
-    pub(super) is_rewriting: bool,
-}
 
 impl ServerInfo {
     /// Queries the server.
     pub(super) async fn query(connection: &mut MultiplexedConnection) -> Result<Self, RedisError> {
         let info: String = redis::cmd("INFO").query_async(connection).await?;
-        let mut server = Self { info: parse_info(&info), ..Self::default() };
+        let mut server = Self::parse(&info);
         server.database_keys = redis::cmd("DBSIZE").query_async(connection).await?;
 
         let mut config = BTreeMap::new();
@@ -76,23 +65,12 @@ impl ServerInfo {
             pipeline.cmd("INFO").arg(section);
         }
         let texts: Vec<String> = pipeline.query_async(connection).await?;
-        Ok(Self { info: parse_info(&texts.concat()), ..Self::default() })
+        Ok(Self::parse(&texts.concat()))
     }
 
-    /// Returns the state of the append-only file, if the server has one.
-    pub(super) fn append_only_file(&self) -> Option<AppendOnlyFile> {
-        Some(AppendOnlyFile {
-            size: self.info("aof_current_size").parse().ok()?,
-            base_size: self.info("aof_base_size").parse().ok()?,
-            used_memory: self.used_memory().saturating_sub(self.info("used_memory_startup").parse().unwrap_or(0)),
-            is_rewriting: self.info("aof_rewrite_in_progress") == "1" || self.info("aof_rewrite_scheduled") == "1",
-        })
-    }
-
-    /// Returns the server's directory, and the name of the append-only file or directory in it.
-    pub(super) fn append_only_path(&self) -> Option<(&Path, &str)> {
-        let name = self.config("appenddirname").or_else(|| self.config("appendfilename"));
-        Some((Path::new(self.config("dir")?), name.unwrap_or("appendonly.aof")))
+    /// Reads a response to `INFO`.
+    pub(super) fn parse(info: &str) -> Self {
+        Self { info: parse_info(info), ..Self::default() }
     }
 
     /// Returns the server's run ID, which changes with every restart.
@@ -110,44 +88,6 @@ impl ServerInfo {
         self.config("no-appendfsync-on-rewrite") == Some("yes")
     }
 
-    /// Returns the memory used by the server, in bytes.
-    pub(super) fn used_memory(&self) -> u64 {
-        self.info("used_memory").parse().unwrap_or(0)
-    }
-
-    /// Returns `maxmemory`, or `None` if the server has no limit.
-    pub(super) fn memory_limit(&self) -> Option<u64> {
-        self.info("maxmemory").parse::<u64>().ok().filter(|limit| *limit > 0)
-    }
-
-    /// Returns the unused part of `maxmemory`, if the server has a limit.
-    pub(super) fn memory_left(&self) -> Option<u64> {
-        self.memory_limit().map(|limit| limit.saturating_sub(self.used_memory()))
-    }
-
-    /// Returns the memory in use beyond three quarters of `maxmemory`, which is 0 if the server has no limit.
-    pub(super) fn excess_memory(&self) -> u64 {
-        self.memory_limit().map_or(0, |limit| self.used_memory().saturating_sub(limit / 4 * 3))
-    }
-
-    /// Returns the memory that is left for removals, which may exceed `maxmemory`.
-    pub(super) fn reserve_bytes(&self) -> u64 {
-        let limit = self.memory_limit().unwrap_or(u64::MAX);
-        limit.saturating_add(limits::REDIS_RESERVE_BYTES).saturating_sub(self.used_memory())
-    }
-
-    /// Applies the [memory policy](crate::memory_limit) to the server. Its `maxmemory` stands for the usage at
-    /// which a node rejects new keys, and the server enforces that level itself.
-    pub(super) fn memory_state(&self, previous: MemoryState) -> MemoryState {
-        let Some(limit) = self.memory_limit() else { return MemoryState::default() };
-        let usage = MemoryUsage::with_critical_level(self.used_memory(), limit);
-        MemoryState {
-            pressure: usage.pressure(previous.pressure, 0, 0).min(MemoryPressure::High),
-            is_tight: usage.is_tight(previous.is_tight, 0),
-            ..MemoryState::default()
-        }
-    }
-
     /// Returns the reason why the server may be losing data, if any.
     pub(super) fn losing_data(&self) -> Option<String> {
         let policy = self.policy();
@@ -162,7 +102,7 @@ impl ServerInfo {
 
     /// Returns the number of keys that the server has evicted since it started.
     pub(super) fn evicted(&self) -> u64 {
-        self.info("evicted_keys").parse().unwrap_or(0)
+        self.number("evicted_keys")
     }
 
     /// Rejects a server that is unsupported or would lose data. `what` describes the server.
@@ -248,11 +188,16 @@ impl ServerInfo {
         self.config("maxmemory-policy").unwrap_or_else(|| self.info("maxmemory_policy"))
     }
 
+    /// Returns a statistic, or 0 if the server does not report it.
+    pub(super) fn number(&self, name: &str) -> u64 {
+        self.info(name).parse().unwrap_or(0)
+    }
+
     fn info(&self, name: &str) -> &str {
         self.info.get(name).map_or("", String::as_str)
     }
 
-    fn config(&self, name: &str) -> Option<&str> {
+    pub(super) fn config(&self, name: &str) -> Option<&str> {
         self.config.as_ref()?.get(name).map(String::as_str)
     }
 }
