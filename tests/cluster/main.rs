@@ -67,6 +67,7 @@ mod revocation;
 mod scripts;
 mod secrets;
 mod split;
+mod standby;
 mod startup;
 mod storage;
 mod tombstones;

@@ -290,6 +290,11 @@ impl Cluster {
         u32::try_from(self.nodes[node][field].as_u64().unwrap()).unwrap()
     }
 
+    /// Returns a port at the end of the cluster's block, which only the last of ten nodes would use.
+    pub(crate) fn spare_port(&self, index: usize) -> u16 {
+        self.ports.base + PortBlock::SIZE - 1 - u16::try_from(index).unwrap()
+    }
+
     pub(crate) fn dev_pid(&self) -> u32 {
         self.dev.as_ref().unwrap().id()
     }

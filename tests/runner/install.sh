@@ -2,7 +2,7 @@
 # Installs the requirements of the tests. System packages come from apt-get, and everything else goes into `$tools`.
 
 tools=$target/test-tools
-export PATH="$tools/python/bin:$PATH:$tools/cargo-deny/bin:$tools/prometheus/usr/bin" NODE_PATH="$tools/node_modules"
+export PATH="$tools/python/bin:$PATH:$tools/cargo-deny/bin:$tools/prometheus/usr/bin:$tools/valkey/bin" NODE_PATH="$tools/node_modules"
 
 as_root() {
     if [ "$(id -u)" = 0 ]; then
@@ -62,6 +62,12 @@ install_cargo_deny() {
     cargo install --locked --quiet --root "$tools/cargo-deny" --version "^$version" cargo-deny
 }
 
+# Installs Valkey. Older distributions have no package for it.
+install_valkey() {
+    if is_installed valkey-server || ! command -v micromamba >/dev/null; then return; fi
+    micromamba create --quiet --yes --prefix "$tools/valkey" --channel conda-forge valkey-server=9
+}
+
 # Unpacks promtool. Installing its package would also set up a Prometheus server.
 install_promtool() (
     if is_installed promtool || ! command -v apt-get >/dev/null; then return; fi
@@ -85,6 +91,7 @@ install_for() {
             if [ "$suite" != everyday ]; then
                 install_packages iproute2 nftables python3
                 install_promtool
+                install_valkey
             fi
             ;;
         clients)
