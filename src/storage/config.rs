@@ -20,6 +20,7 @@ pub enum Durability {
 
 /// The choice of storage engine and its settings.
 #[derive(Debug, Clone)]
+#[allow(clippy::large_enum_variant, reason = "a node has only one configuration")]
 pub enum StoreConfig {
     /// An in-memory store that is lost when the engine is closed. Intended for tests and experiments.
     Memory,
@@ -60,6 +61,10 @@ pub struct RedisConfig {
     /// The capacity in bytes of the cache of recently written values. The cache avoids a read from Redis before an
     /// overwrite.
     pub cache_bytes: usize,
+    /// The weakest durability that the server may have. Any [`Durability::Interval`] accepts a sync every second.
+    pub durability: Durability,
+    /// The server's durability according to the operator. It counts only if the server does not reveal its settings.
+    pub server_durability: Option<Durability>,
     /// The prefix of every Redis key that the node uses.
     pub key_prefix: String,
     /// The path of the position file, which records how far the store has advanced. The node uses this file to detect a
@@ -102,6 +107,8 @@ impl RedisConfig {
             connect_timeout: Duration::from_secs(2),
             response_timeout: Duration::from_secs(5),
             cache_bytes: 256 << 20,
+            durability: Durability::EveryBatch,
+            server_durability: None,
             key_prefix: "dm:".to_owned(),
             state_file: state_file.into(),
         }

@@ -32,9 +32,9 @@ pub(crate) struct SavedPosition {
     pub(crate) position: StoragePosition,
     /// Whether the store was closed cleanly at this position.
     pub(crate) clean: bool,
-    /// Whether each write was durable before it was acknowledged.
+    /// Whether each write was durable before it was acknowledged. False for a Redis server that a standby could replace.
     pub(crate) synced: bool,
-    /// The boot ID of the machine, or the run ID of the Redis server. Empty if unknown.
+    /// The boot ID of the machine, or the history ID of the Redis server. Empty if unknown.
     pub(crate) run_id: String,
     /// Appended to the other fields. The position file may lack it.
     #[serde(skip)]
@@ -110,7 +110,7 @@ pub(crate) fn decide(
     } else if position.commits < saved.position.commits {
         EpochDecision::Renew("the store was rolled back")
     } else if !is_complete {
-        EpochDecision::Renew("the store may have lost writes in a crash")
+        EpochDecision::Renew("the store may have lost writes in a crash or a failover")
     } else {
         EpochDecision::Keep(position.epoch)
     }

@@ -448,8 +448,8 @@ impl Engine {
     /// and does not affect the others.
     ///
     /// # Errors
-    /// [`StoreError::EpochChanged`] if the store turns out to have been wiped or replaced. The keys are never reported
-    /// as missing in that case.
+    /// [`StoreError::EpochChanged`] if the store turns out to have been wiped or replaced, or to have evicted records.
+    /// The keys are never reported as missing in that case.
     pub async fn get_many(&self, storage_keys: &[StorageKey]) -> Result<Vec<Option<Bytes>>, StoreError> {
         self.read(storage_keys).await
     }

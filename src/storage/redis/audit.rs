@@ -2,6 +2,9 @@
 //!
 //! The sentinel reveals only the loss of the whole database or of its latest writes. An eviction removes single Redis keys.
 //! Each handshake therefore compares the sizes of the buckets with each other and with the record count.
+//!
+//! Within a session, every scan and every read that misses a record checks the server's count of evicted keys. If that count
+//! has changed since the audit, the session ends and the result is discarded.
 
 use dynamomini_model::types::Bucket;
 use redis::Value;

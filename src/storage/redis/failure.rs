@@ -12,7 +12,7 @@ pub(super) struct Failure {
     pub(super) error: StoreError,
     /// The fault to report, if the health changes.
     pub(super) fault: Option<Fault>,
-    /// Whether the connection is broken or in an unknown state.
+    /// Whether the connection is broken, is in an unknown state, or leads to the wrong server.
     pub(super) disconnects: bool,
 }
 
@@ -26,6 +26,12 @@ impl Failure {
     /// Returns the failure of a handshake whose sentinel has been replaced.
     pub(super) fn lost_claim() -> Self {
         let message = "the node's ownership marker in Redis changed during the handshake";
+        Self { error: StoreError::Unavailable(message.to_owned()), fault: None, disconnects: true }
+    }
+
+    /// Returns the failure for a response that has arrived after the switch to another server.
+    pub(super) fn replaced_server() -> Self {
+        let message = "the Redis server was replaced during the operation";
         Self { error: StoreError::Unavailable(message.to_owned()), fault: None, disconnects: true }
     }
 
@@ -51,6 +57,12 @@ impl Failure {
             let message = "Redis has reached its maxmemory".to_owned();
             return with_fault(StoreError::Full(message.clone()), Fault::Full(message));
         }
+        if has_code("READONLY") {
+            // A demoted primary keeps its clients. Only a new connection can reach the server that has replaced it.
+            let reason = "Redis rejects writes because it has become a replica".to_owned();
+            let failure = with_fault(StoreError::ReadOnly(reason.clone()), Fault::ReadOnly(reason));
+            return Self { disconnects: true, ..failure };
+        }
         for (code, reason) in READ_ONLY {
             if has_code(code) {
                 return with_fault(StoreError::ReadOnly(reason.to_owned()), Fault::ReadOnly(reason.to_owned()));
@@ -72,9 +84,8 @@ impl Failure {
     }
 }
 
-const READ_ONLY: [(&str, &str); 3] = [
+const READ_ONLY: [(&str, &str); 2] = [
     ("MISCONF", "Redis rejects writes because it cannot save its data; check its log and its disk"),
-    ("READONLY", "Redis rejects writes because it has become a replica"),
     ("NOREPLICAS", "Redis rejects writes because it has fewer replicas than min-replicas-to-write"),
 ];
 
@@ -143,6 +154,7 @@ mod tests {
             [misconf, "-MISCONF Redis is\r\n", "-READONLY You can't write\r\n", "-NOREPLICAS Not enough\r\n"]
         {
             assert!(matches!(failure(response).fault, Some(Fault::ReadOnly(_))), "{response}");
+            assert_eq!(failure(response).disconnects, response.starts_with("-READONLY"), "{response}");
         }
         let loading = failure("-LOADING Redis is loading the dataset in memory\r\n");
         assert!(matches!(loading.error, StoreError::Unavailable(_)) && !loading.disconnects);

@@ -8,7 +8,8 @@
 //!    epoch if data was lost.
 //! 3. Rewrite the sentinel with a higher fencing token, which invalidates all commands of earlier sessions.
 //!
-//! A session ends on a disconnect, a timeout, an eviction or a sentinel mismatch. The next command starts a new one.
+//! A session ends on a disconnect, a timeout, an eviction or a sentinel mismatch, and when the server becomes a replica or
+//! less durable than required. The next command starts a new one, and resolves the server's address again.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -32,11 +33,11 @@ use crate::redis::call::run;
 use crate::redis::disk::{DiskBudget, DiskSpace};
 use crate::redis::failure::{Failure, connection_remedy};
 use crate::redis::memory::MemoryBudget;
-use crate::redis::scripts;
 use crate::redis::scripts::{Guard, Meta, Reply, Scripts};
 use crate::redis::sentinel::{Comparison, Sentinel};
 use crate::redis::server::ServerInfo;
 use crate::redis::write_cache::WriteCache;
+use crate::redis::{durability, scripts};
 use crate::{OpenError, RedisConfig, RedisSecrets, RedisTls, StoreError, epoch, limits};
 
 /// Opens connections to the server, with the configured address, credentials and timeouts.
@@ -71,17 +72,25 @@ impl Dialer {
         Ok(Self { config: config.clone(), client: Mutex::new(client), settings, name, is_local })
     }
 
-    /// Connects, and queries the server.
+    /// Connects, and queries the server. Fails if the server is unsuitable.
     pub(super) async fn dial(&self) -> Result<(MultiplexedConnection, ServerInfo), OpenError> {
         let dial = async {
             let mut connection = self.connect().await?;
             let server = ServerInfo::query(&mut connection).await?;
             Ok((connection, server))
         };
-        dial.await.map_err(|error: redis::RedisError| {
+        let (connection, server) = dial.await.map_err(|error: redis::RedisError| {
             let remedy = connection_remedy(&error, self.client.lock().get_connection_info().addr());
             OpenError::Unreachable { what: self.name.clone(), reason: error.to_string(), remedy: remedy.to_owned() }
-        })
+        })?;
+        server.check(&self.name)?;
+        self.check_durability(&server)?;
+        Ok((connection, server))
+    }
+
+    /// Rejects a server that is less durable than the configuration requires.
+    pub(super) fn check_durability(&self, server: &ServerInfo) -> Result<(), OpenError> {
+        durability::check(server, &self.config, &self.name)
     }
 
     /// Returns the arguments with which `redis-cli` reaches the database, apart from credentials and certificates.
@@ -186,6 +195,8 @@ pub(super) struct ServerSession {
     fencing_token: u64,
     /// The server's count of evicted keys before the handshake's audit.
     pub(super) evicted: u64,
+    /// The value of [`Link::server_changes`] at the handshake.
+    server_changes: u64,
     /// The highest write count seen in any response. Every write increments the write count in the database, so a lower
     /// count reveals a rollback.
     highest_commits: Arc<AtomicU64>,
@@ -201,10 +212,6 @@ impl ServerSession {
 
     pub(super) fn highest_commits(&self) -> u64 {
         self.highest_commits.load(Ordering::Acquire)
-    }
-
-    pub(super) fn observe_commits(&self, commits: u64) {
-        self.highest_commits.fetch_max(commits, Ordering::AcqRel);
     }
 
     /// Checks that the meta hash has this session's sentinel and a write count of at least `min_commits`.
@@ -237,6 +244,10 @@ pub(super) struct Link {
     pub(super) write_lock: tokio::sync::Mutex<()>,
     /// The number of batches that callers have started to write.
     pub(super) batches: AtomicU64,
+    /// The number of reads from the server since the last one that missed a record.
+    pub(super) reads_since_miss: AtomicU64,
+    /// The number of handshakes that have reached another server process than the previous session.
+    pub(super) server_changes: AtomicU64,
     /// The capacity of each session's write cache.
     pub(super) cache_bytes: usize,
     /// Held during a handshake, so that concurrent callers share one handshake.
@@ -281,6 +292,19 @@ impl Link {
         }
     }
 
+    /// Records the write count in a response. The response may be used only if this succeeds.
+    ///
+    /// A handshake cannot fence the commands that are in flight to another server. It therefore either sees their write
+    /// count, and checks that the new server has reached it, or makes them fail here.
+    pub(super) fn observe_commits(&self, session: &ServerSession, commits: u64) -> Result<(), Failure> {
+        session.highest_commits.fetch_max(commits, Ordering::SeqCst);
+        if self.server_changes.load(Ordering::SeqCst) == session.server_changes {
+            Ok(())
+        } else {
+            Err(Failure::replaced_server())
+        }
+    }
+
     /// Handles a failure: ends the session if necessary, updates the health, and returns the error for the caller.
     pub(super) fn handle_failure(&self, session: &ServerSession, failure: Failure) -> StoreError {
         if failure.disconnects {
@@ -304,9 +328,9 @@ impl Link {
             opens: sentinel.opens,
             commits: state.highest_commits.load(Ordering::Acquire),
         };
-        let run_id = state.server.run_id().to_owned();
-        let position_record =
-            SavedPosition { position, clean, synced: state.server.syncs_every_write(), run_id, lineage: None };
+        let synced = durability::restarts_without_loss(&state.server);
+        let run_id = state.server.history_id();
+        let position_record = SavedPosition { position, clean, synced, run_id, lineage: None };
 
         let file = self.position_file.clone();
         let hash = self.hash;
@@ -370,10 +394,14 @@ impl Link {
         renew: Option<&'static str>,
     ) -> Result<(ServerSession, bool), Failure> {
         let (mut connection, server) = self.dialer.dial().await.map_err(|error| Failure::down(error.to_string()))?;
-        server.check_settings(&self.dialer.name).map_err(|error| Failure::down(error.to_string()))?;
+        if server.run_id() != state.server.run_id() {
+            // This must precede the read of the write count below; see `observe_commits`.
+            self.server_changes.fetch_add(1, Ordering::SeqCst);
+            *self.session.lock() = None;
+        }
         let damage = audit(&mut connection, &self.scripts).await?;
         let meta = query_meta(&mut connection, &self.scripts).await?;
-        let highest_commits = state.highest_commits.load(Ordering::Acquire);
+        let highest_commits = state.highest_commits.load(Ordering::SeqCst);
 
         let (renewal_reason, has_lost_data) =
             match state.sentinel.compare(meta.sentinel.as_deref(), meta.commits, highest_commits) {
@@ -447,6 +475,7 @@ impl Link {
                 sentinel: sentinel.into(),
                 fencing_token,
                 evicted: state.server.evicted(),
+                server_changes: self.server_changes.load(Ordering::SeqCst),
                 highest_commits,
                 cache,
                 watch,
@@ -458,7 +487,7 @@ impl Link {
 
 /// Checks whether the failure means that the server serves reads but rejects writes.
 fn rejects_writes(failure: &Failure) -> bool {
-    matches!(failure.fault, Some(Fault::Full(_) | Fault::ReadOnly(_)))
+    !failure.disconnects && matches!(failure.fault, Some(Fault::Full(_) | Fault::ReadOnly(_)))
 }
 
 /// Reads the meta hash.

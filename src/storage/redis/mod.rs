@@ -2,12 +2,12 @@
 //!
 //! Each call to the server is one pipeline or script that also checks the *sentinel* (unrelated to Redis Sentinel). The sentinel is a
 //! stored value that identifies the database's owner and epoch. A flushed, replaced or rolled-back database therefore
-//! never looks like missing keys: the engine renews the epoch and the caller retries. Durability depends on the
-//! server's configuration.
+//! never looks like missing keys: the engine renews the epoch and the caller retries. The same holds for evicted
+//! records.
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `open`, `server` | startup, and validation of the server's configuration |
+//! | `open`, `server`, `durability` | startup, and validation of the server's configuration |
 //! | `link`, `sentinel` | connections, sessions and fencing |
 //! | `audit` | the detection of evicted records |
 //! | `memory`, `disk` | the server's memory, and the free space of a local server |
@@ -23,6 +23,7 @@ mod admission;
 mod audit;
 mod call;
 mod disk;
+mod durability;
 mod failure;
 mod headers;
 mod link;
@@ -34,6 +35,8 @@ mod server;
 mod write;
 mod write_cache;
 
+#[cfg(test)]
+mod fault_tests;
 #[cfg(test)]
 mod test_server;
 #[cfg(test)]
@@ -71,6 +74,8 @@ const RISKS_TIMEOUT: Duration = Duration::from_millis(500);
 const SESSIONS_PER_CALL: usize = 2;
 /// One in this many batches measures the load of the node.
 const BATCHES_PER_LOAD_SAMPLE: u64 = 8;
+/// After a read has missed a record, this many reads fetch the count of evicted keys along with their records.
+const READS_EXPECTING_MISS: u64 = 8;
 
 /// An open Redis store. Clones share it. Dropping the last clone without [`super::Engine::close`] counts as a crash.
 #[derive(Clone)]
@@ -227,7 +232,7 @@ impl Redis {
     }
 
     pub(super) async fn scan(&self, range: ScanRange) -> Result<ScanPage, StoreError> {
-        let command = |session: &ServerSession| self.link.scripts.scan(session.guard(), &range);
+        let command = |session: &ServerSession| self.link.scripts.scan(session.guard(), session.evicted, &range);
         let (session, mut page) = self.link.run_guarded(None, false, command, scripts::read_page).await?;
         if range.filter.accepts_all_headers() {
             self.link.add_missing_headers(session.epoch, range.bucket, &mut page).await;
@@ -321,7 +326,8 @@ impl Link {
         }
     }
 
-    /// Reads the records that are not cached, and verifies the sentinel even if all of them are.
+    /// Reads the records that are not cached, and verifies the sentinel even if all of them are. Reports a record as
+    /// missing only if the server has evicted nothing during the session.
     async fn get_many(&self, storage_keys: &[StorageKey]) -> Result<Vec<StoredValue>, StoreError> {
         let _call = self.monitor.begin();
         let epoch = self.epoch();
@@ -342,14 +348,30 @@ impl Link {
                 .filter(|(_, cached)| cached.is_none())
                 .map(|(storage_key, _)| storage_key);
 
-            let pipeline = self.scripts.get_many(uncached);
+            // The count of evicted keys takes the server longer than a record, and only a miss needs it. Misses tend to
+            // come in runs, so the count is added to the pipeline after a recent miss, and otherwise fetched on demand.
+            let expects_miss = cached.iter().any(Option::is_none)
+                && self.reads_since_miss.fetch_add(1, Ordering::Relaxed) < READS_EXPECTING_MISS;
+            let mut pipeline = self.scripts.get_many(uncached);
+            if expects_miss {
+                pipeline.add_command(scripts::stats());
+            }
             let response: Result<Vec<redis::Value>, _> = pipeline.query_async(&mut session.connection).await;
             let mut values = response.map_err(|error| self.handle_failure(&session, Failure::of(&error)))?;
+            let stats = if expects_miss { values.pop() } else { None };
             let meta = values.pop().and_then(scripts::read_meta);
             let meta = meta.ok_or_else(|| self.handle_failure(&session, Failure::malformed()))?;
 
-            if session.matches(&meta, min_commits) {
-                session.observe_commits(meta.commits);
+            let mut is_valid = session.matches(&meta, min_commits);
+            if is_valid && values.contains(&redis::Value::Nil) {
+                self.reads_since_miss.store(0, Ordering::Relaxed);
+                let evicted = count_evictions(&mut session, stats).await;
+                is_valid = evicted.map_err(|failure| self.handle_failure(&session, failure))? == session.evicted;
+            }
+
+            if is_valid {
+                self.observe_commits(&session, meta.commits)
+                    .map_err(|failure| self.handle_failure(&session, failure))?;
                 let mut values = values.into_iter();
                 let value = |cached: Option<StoredValue>| {
                     cached.or_else(|| scripts::read_bytes(values.next()?).map(StoredValue::from))
@@ -392,7 +414,8 @@ impl Link {
 
             match scripts::read_reply(response, &parse_result) {
                 Some(Reply::Done(commits, result)) => {
-                    session.observe_commits(commits);
+                    self.observe_commits(&session, commits)
+                        .map_err(|failure| self.handle_failure(&session, failure))?;
                     return Ok((session, result));
                 }
                 Some(Reply::Stale) => self.end_session(&session),
@@ -414,14 +437,14 @@ impl Link {
         }
     }
 
-    /// Checks that the database is reachable, still belongs to this node and has lost no records. After a fault, also checks
-    /// whether the database accepts writes again.
+    /// Checks that the database is reachable, is on a primary, still belongs to this node and has lost no records. After a
+    /// fault, also checks whether the database accepts writes again.
     async fn check_health(&self) {
         if let Some(mut session) = self.current_session()
-            && let Ok(server) = ServerInfo::query_sections(&mut session.connection, &["stats"]).await
-            && server.evicted() != session.evicted
+            && let Ok(server) = ServerInfo::query_sections(&mut session.connection, &["stats", "replication"]).await
+            && (server.evicted() != session.evicted || !server.is_primary())
         {
-            // The next handshake finds out whether the evicted keys were ours.
+            // The next handshake finds out whether the evicted keys were ours, or connects to the new primary.
             self.end_session(&session);
         }
 
@@ -453,6 +476,10 @@ impl Link {
         let Ok(mut session) = self.session().await else { return };
         let Ok(server) = ServerInfo::query(&mut session.connection).await else { return };
         self.memory.lock().record(ServerMemory::of(&server));
+        if let Err(error) = self.dialer.check_durability(&server) {
+            // Every handshake fails for the same reason until the settings have been corrected.
+            self.handle_failure(&session, Failure::down(error.to_string()));
+        }
 
         if self.watch_disk(&server).await.is_some_and(|space| space.room_for(Purpose::Values) == 0) {
             // An idle node must report a full disk too. The error is that report.
@@ -475,6 +502,15 @@ impl Link {
             tracing::warn!(%error, path = %self.position_file.path().display(), "failed to write the position file; will retry");
         }
     }
+}
+
+/// Returns the server's count of evicted keys. Takes it from `stats` if the caller already has that response.
+async fn count_evictions(session: &mut ServerSession, stats: Option<redis::Value>) -> Result<u64, Failure> {
+    let stats = match stats {
+        Some(stats) => stats,
+        None => scripts::stats().query_async(&mut session.connection).await.map_err(|error| Failure::of(&error))?,
+    };
+    scripts::read_evicted(&stats).ok_or_else(Failure::malformed)
 }
 
 /// Encodes an argument for `redis-cli --quoted-input`.

@@ -17,7 +17,7 @@ use crate::redis::memory::ServerMemory;
 use crate::redis::scripts::{Meta, Scripts};
 use crate::redis::sentinel::Sentinel;
 use crate::redis::server::ServerInfo;
-use crate::redis::{disk, link};
+use crate::redis::{disk, durability, link};
 use crate::{OpenError, RedisConfig, StoreIdentity, Warning, epoch, limits};
 
 /// The maximum length of the key prefix.
@@ -37,7 +37,6 @@ pub(super) async fn open(
     let scripts = Scripts::new(&config.key_prefix, identity.buckets);
     let name = dialer.name.clone();
     let (mut connection, server) = dialer.dial().await?;
-    server.check(&name)?;
     let mut warnings = server.warnings();
     if ServerMemory::of(&server).limit.is_none() {
         let finding = format!("{name} has no maxmemory, so nothing keeps it from running out of memory");
@@ -95,6 +94,8 @@ pub(super) async fn open(
         disk: Mutex::default(),
         write_lock: tokio::sync::Mutex::new(()),
         batches: AtomicU64::new(0),
+        reads_since_miss: AtomicU64::new(0),
+        server_changes: AtomicU64::new(0),
         cache_bytes: config.cache_bytes,
         state: tokio::sync::Mutex::new(connection_state),
     };
@@ -135,12 +136,13 @@ fn next_sentinel(
     let saved = if let PositionFileState::Valid(saved) = state { Some(saved) } else { None };
     let position = found.map(|found| StoragePosition { epoch: found.epoch, opens: found.opens, commits: meta.commits });
 
-    // No write can have been lost if the server has not restarted, or if it syncs every write. After a clean close, the
-    // position file has the exact number of writes, so comparing the positions reveals any loss. If the run ID is
-    // unknown, assume that the server may have restarted.
-    let same_run = |saved: &SavedPosition| !saved.run_id.is_empty() && saved.run_id == server.run_id();
-    let is_complete =
-        saved.is_some_and(|saved| saved.clean || same_run(saved) || (saved.synced && server.syncs_every_write()));
+    // After a clean close, the position file has the exact number of writes, so comparing the positions reveals any loss.
+    // After a crash, that number is up to ten seconds old. The later writes are then certain to exist only if the server
+    // has been the primary ever since, or if it has merely restarted from its own synced files. A standby may have
+    // replaced it unless both the old and the new server rule that out.
+    let same_history = |saved: &SavedPosition| !saved.run_id.is_empty() && saved.run_id == server.history_id();
+    let only_restarted = |saved: &SavedPosition| saved.synced && durability::restarts_without_loss(server);
+    let is_complete = saved.is_some_and(|saved| saved.clean || same_history(saved) || only_restarted(saved));
     let (next, decision) = epoch::next_position(env, position, saved, is_complete);
     let warning = decision.warning().filter(|_| found.is_some() || *state != PositionFileState::Missing);
 

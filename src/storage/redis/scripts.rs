@@ -57,14 +57,17 @@ if count ~= 0 then redis.call('HINCRBY', KEYS[1], 'keys', count) end
 return {0, redis.call('HINCRBY', KEYS[1], 'seq', 1)}
 ";
 
-/// Scans a bucket. `ARGV[3]` onwards are the record limit, the byte limit, 1 if headers suffice, and then the lower and
-/// upper bound of each interval. The result has the keys, each followed by its header or by nil, then the records that go
-/// in place of the nils, and then 1 if more records follow. Headers that [`CLAIM`] has yet to drop are ignored.
+/// Scans a bucket. `ARGV[3]` onwards are the record limit, the byte limit, 1 if headers suffice, the expected count of
+/// evicted keys, and then the lower and upper bound of each interval. Another count has the same effect as a failed guard.
+///
+/// The result has the keys, each followed by its header or by nil, then the records that go in place of the nils, and
+/// then 1 if more records follow. Headers that [`CLAIM`] has yet to drop are ignored.
 const SCAN: &str = r"
+if (string.match(redis.call('INFO', 'stats'), '\nevicted_keys:(%d+)') or '0') ~= ARGV[6] then return {1} end
 local remaining, size_max = tonumber(ARGV[3]), tonumber(ARGV[4])
 local accepts_headers = ARGV[5] == '1' and redis.call('HGET', KEYS[1], 'headers_id') == ARGV[1]
 local items, unread, size, more = {}, {}, 0, 0
-for at = 6, #ARGV, 2 do
+for at = 7, #ARGV, 2 do
   for _, name in ipairs(redis.call('ZRANGEBYLEX', KEYS[3], ARGV[at], ARGV[at + 1], 'LIMIT', 0, remaining + 1)) do
     if remaining == 0 or size >= size_max then
       more = 1
@@ -246,12 +249,13 @@ impl Scripts {
         cmd
     }
 
-    pub(super) fn scan(&self, guard: Guard<'_>, range: &ScanRange) -> Cmd {
+    /// Reads a page, unless the server's count of evicted keys differs from `evicted`.
+    pub(super) fn scan(&self, guard: Guard<'_>, evicted: u64, range: &ScanRange) -> Cmd {
         let mut cmd = evalsha(&self.scan, 3);
         cmd.arg(&self.meta).arg(self.hash_key(range.bucket)).arg(self.sorted_set_key(range.bucket));
         cmd.arg(guard.sentinel).arg(guard.min_commits);
         cmd.arg(range.limit).arg(range.bytes.clamp(1, SCAN_BYTES_MAX));
-        cmd.arg(u32::from(range.filter.accepts_all_headers()));
+        cmd.arg(u32::from(range.filter.accepts_all_headers())).arg(evicted);
         for interval in &range.intervals {
             let lower = [b"[", &interval.start[..]].concat();
             let upper = interval.end.as_ref().map_or(b"+".to_vec(), |end| [b"(", &end[..]].concat());
@@ -412,6 +416,22 @@ fn evalsha(script: &Script, keys: usize) -> Cmd {
     let mut cmd = redis::cmd("EVALSHA");
     cmd.arg(script.get_hash()).arg(keys);
     cmd
+}
+
+/// Reads the statistics that include the count of evicted keys.
+pub(super) fn stats() -> Cmd {
+    let mut cmd = redis::cmd("INFO");
+    cmd.arg("stats");
+    cmd
+}
+
+/// Extracts the count of evicted keys from the response to [`stats`]. Returns `None` if the response is malformed.
+pub(super) fn read_evicted(stats: &Value) -> Option<u64> {
+    let Value::BulkString(text) = stats else { return None };
+    match std::str::from_utf8(text).ok()?.split_once("\nevicted_keys:") {
+        Some((_, rest)) => rest.lines().next()?.parse().ok(),
+        None => Some(0),
+    }
 }
 
 /// The content of the meta hash.

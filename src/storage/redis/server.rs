@@ -78,9 +78,24 @@ impl ServerInfo {
         self.info("run_id")
     }
 
-    /// Returns whether each write is on disk before it is acknowledged.
-    pub(super) fn syncs_every_write(&self) -> bool {
-        self.info("aof_enabled") == "1" && self.config("appendfsync") == Some("always") && !self.pauses_syncing()
+    /// Returns an ID that stays the same only while the server keeps its data: it changes with every restart, and when the
+    /// server becomes a replica or is promoted. The ID is empty if it is unknown.
+    pub(super) fn history_id(&self) -> String {
+        match self.run_id() {
+            "" => String::new(),
+            run_id => format!("{run_id} {}", self.info("master_replid")),
+        }
+    }
+
+    /// Checks whether the server is not a replica.
+    pub(super) fn is_primary(&self) -> bool {
+        self.info("role") == "master"
+    }
+
+    /// Checks whether the server shows no trace of replication. By default, a primary keeps its replication backlog for an
+    /// hour after its last standby has left, and so does a promoted standby.
+    pub(super) fn is_standalone(&self) -> bool {
+        self.info("connected_slaves") == "0" && self.info("repl_backlog_active") == "0"
     }
 
     /// Checks whether the server suspends syncs while it rewrites its append-only file or saves a snapshot.
@@ -107,20 +122,6 @@ impl ServerInfo {
 
     /// Rejects a server that is unsupported or would lose data. `what` describes the server.
     pub(super) fn check(&self, what: &str) -> Result<(), OpenError> {
-        self.check_settings(what)?;
-        if self.info("role") == "master" {
-            return Ok(());
-        }
-        let reason = "it is a replica of another server".to_owned();
-        Err(OpenError::Unreachable {
-            what: what.to_owned(),
-            reason,
-            remedy: "give each node its own server".to_owned(),
-        })
-    }
-
-    /// Like [`Self::check`], but accepts a replica. A running node can still read from a server that has become one.
-    pub(super) fn check_settings(&self, what: &str) -> Result<(), OpenError> {
         let unsupported = |reason: String, remedy: &str| {
             Err(OpenError::Unsuitable { what: what.to_owned(), reason, remedy: remedy.to_owned() })
         };
@@ -132,6 +133,13 @@ impl ServerInfo {
         if self.info("cluster_enabled") == "1" {
             let remedy = "set cluster-enabled to no; DynamoMini partitions the data itself";
             return unsupported("it runs in cluster mode".to_owned(), remedy);
+        }
+
+        if !self.is_primary() {
+            // During a failover, the address may lead to the demoted primary for a while.
+            let reason = "it is a replica of another server".to_owned();
+            let remedy = "wait until a failover has finished, or set storage.redis.url to the primary".to_owned();
+            return Err(OpenError::Unreachable { what: what.to_owned(), reason, remedy });
         }
 
         let policy = self.policy();
@@ -193,7 +201,7 @@ impl ServerInfo {
         self.info(name).parse().unwrap_or(0)
     }
 
-    fn info(&self, name: &str) -> &str {
+    pub(super) fn info(&self, name: &str) -> &str {
         self.info.get(name).map_or("", String::as_str)
     }
 
@@ -230,10 +238,8 @@ mod tests {
     fn warnings_describe_durability() {
         let aof = "aof_enabled:1";
         assert_eq!(server(aof, &[("appendfsync", "always")]).warnings(), []);
-        assert!(server(aof, &[("appendfsync", "always")]).syncs_every_write());
-        assert!(!server("aof_enabled:0", &[("appendfsync", "always")]).syncs_every_write());
         let paused = server(aof, &[("appendfsync", "always"), ("no-appendfsync-on-rewrite", "yes")]);
-        assert!(!paused.syncs_every_write() && paused.warnings()[0].finding.contains("while Redis saves"));
+        assert!(paused.warnings()[0].finding.contains("while Redis saves"));
         let finding = |info, config: &[_]| server(info, config).warnings()[0].finding.clone();
         assert!(finding(aof, &[("appendfsync", "everysec")]).contains("last second"));
         assert!(finding("", &[("save", "3600 1")]).contains("snapshot"));

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use dynamomini_common::env::Env;
 
 use crate::contract::{eventually, identity};
-use crate::{Engine, OpenError, RedisConfig, StoreConfig, Warning};
+use crate::{Durability, Engine, OpenError, RedisConfig, StoreConfig, Warning};
 
 /// If this environment variable is `1`, a missing `redis-server` fails the tests instead of skipping them.
 const REQUIRE: &str = "DYNAMOMINI_REQUIRE_REDIS";
@@ -60,15 +60,17 @@ impl TestServer {
         cmd.query_async(&mut connection).await
     }
 
+    /// Returns a configuration that accepts any durability.
     pub(super) fn config(&self) -> RedisConfig {
-        RedisConfig::new(format!("unix://{}", self.socket().display()), self.dir.path().join("node/memo"))
+        let config = RedisConfig::new(format!("unix://{}", self.socket().display()), self.dir.path().join("node/memo"));
+        RedisConfig { durability: Durability::Off, ..config }
     }
 
     pub(super) async fn open(&self) -> Engine {
         open(&self.config()).await.unwrap().0
     }
 
-    fn socket(&self) -> PathBuf {
+    pub(super) fn socket(&self) -> PathBuf {
         self.dir.path().join("socket")
     }
 

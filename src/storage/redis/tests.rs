@@ -19,22 +19,22 @@ use crate::{
     StoreConfig, StoreError, contract,
 };
 
-const ALWAYS: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "always"];
-const EVERY_SECOND: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "everysec"];
+pub(super) const ALWAYS: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "always"];
+pub(super) const EVERY_SECOND: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "everysec"];
 
-fn inner(engine: &Engine) -> &Redis {
+pub(super) fn inner(engine: &Engine) -> &Redis {
     match engine {
         Engine::Redis(redis) => redis,
         other => panic!("{other:?}"),
     }
 }
 
-async fn write_succeeds(engine: &Engine, key: &str) -> bool {
+pub(super) async fn write_succeeds(engine: &Engine, key: &str) -> bool {
     engine.write(engine.epoch(), vec![put(1, key, "x")]).await.is_ok()
 }
 
 /// Runs the periodic health check, and returns whether the store is healthy.
-async fn is_healthy(engine: &Engine) -> bool {
+pub(super) async fn is_healthy(engine: &Engine) -> bool {
     inner(engine).link.check_health().await;
     engine.health() == Health::Ok
 }
@@ -389,7 +389,7 @@ async fn overwrite_restores_externally_deleted_record() {
 async fn scan_digests(engine: &Engine) -> (Vec<Option<u64>>, usize) {
     let link = &inner(engine).link;
     let range = ScanRange::new(Bucket(1), ScanKeys::new(b"", None), (9, usize::MAX), ScanFilter::Headers).unwrap();
-    let command = |session: &ServerSession| link.scripts.scan(session.guard(), &range);
+    let command = |session: &ServerSession| link.scripts.scan(session.guard(), session.evicted, &range);
     let (_, sent) = link.run_guarded(None, false, command, read_page).await.unwrap();
     let page = inner(engine).scan(range).await.unwrap();
     assert!(!page.more);
@@ -582,14 +582,16 @@ async fn full_server_serves_reads_and_recovers() {
 }
 
 #[tokio::test]
-async fn replica_server_is_read_only() {
+async fn replica_is_not_used() {
     let Some(server) = TestServer::start(&[]).await else { return };
     let engine = server.open().await;
     assert!(write_succeeds(&engine, "a").await);
     server.command(&format!("REPLICAOF 127.0.0.1 {}", free_port())).await.unwrap();
     let result = engine.write(engine.epoch(), vec![put(1, "b", "x")]).await;
-    assert!(matches!(result, Err(StoreError::ReadOnly(_))), "{result:?}");
-    assert!(get(&engine, 1, "a").await.is_some());
+    assert!(matches!(result, Err(StoreError::ReadOnly(_) | StoreError::Unavailable(_))), "{result:?}");
+    assert!(engine.get_many(&[storage_key(1, "a")]).await.is_err(), "the engine has read from a replica");
+    let health = engine.health();
+    assert!(matches!(&health, Health::Down { reason } if reason.contains("is a replica")), "{health:?}");
     let error = open(&server.config()).await.unwrap_err();
     assert!(matches!(error, OpenError::Unreachable { .. }), "{error}");
     server.command("REPLICAOF NO ONE").await.unwrap();

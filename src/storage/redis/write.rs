@@ -157,8 +157,8 @@ impl Link {
         let (added, meta) = scripts::read_transaction(response).ok_or_else(Failure::malformed)?;
 
         if session.matches(&meta, min_commits) {
+            self.observe_commits(session, meta.commits)?;
             *session.watch() = Watch::On;
-            session.observe_commits(meta.commits);
         }
         Ok(added)
     }
