@@ -5,7 +5,8 @@
 //! - It becomes complete when its hash tree equals those of a majority of the owners. That comparison is a majority read
 //!   of all of its records, in which the owners send only a digest.
 //! - It stays complete for as long as each change that leaves the register reaches the local store, the store loses
-//!   nothing, and this node remains an owner.
+//!   nothing, and this node remains an owner. An engine fails a read that would miss a lost record, and renews its epoch.
+//! - It is never complete while the store reports that it may be losing data.
 //!
 //! Like the cache of records, this knowledge is valid only while no other sequencer changes the register. The end of
 //! every batch verifies that.
@@ -195,9 +196,14 @@ impl Completeness {
         self.compare_if_due();
     }
 
-    /// Starts comparing the partitions that are not complete. The sequencer must have read the register.
+    /// Starts comparing the partitions that are not complete, or discards the knowledge if the store may be losing data.
+    /// The sequencer must have read the register, and calls this before each load.
     pub(super) fn compare_if_due(self: &Arc<Self>) {
         let coordinator = &self.coordinator;
+        if coordinator.replica.may_lose_data() {
+            self.reset();
+            return;
+        }
         let mut state = self.state();
         let now = Instant::now();
         if state.loads < LOADS_MIN || state.compared_at.is_some_and(|at| now < at + state.interval) {

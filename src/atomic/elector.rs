@@ -39,6 +39,8 @@ const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const BATCH_ROUND_TRIPS: u32 = 2;
 /// The delay that retransmissions are assumed to add on a link that loses all packets, and in proportion on any other.
 const RETRANSMISSION_DELAY: Duration = Duration::from_secs(1);
+/// The delay that is added for a store that may be losing data, so that any other working owner is much faster.
+const LOSING_DATA_DELAY: Duration = Duration::from_secs(60);
 
 /// The way of a bundle to the sequencer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -264,6 +266,19 @@ impl Elector {
         poll.await
     }
 
+    /// Starts a poll in the background if the store of this sequencer may be losing data. Its batches may still be
+    /// fast, in which case no waiting bundle would cause one.
+    pub(super) fn resign_if_losing_data(self: &Arc<Self>) {
+        if !self.coordinator.replica.may_lose_data() {
+            return;
+        }
+        let Ok(latest) = self.latest_poll.clone().try_lock_owned() else { return };
+        if latest.as_ref().is_some_and(|poll| poll.ended.elapsed() < SLOW_POLL_INTERVAL) {
+            return;
+        }
+        self.coordinator.env.spawn("atomic-election", self.clone().run_poll(latest).map(drop));
+    }
+
     async fn wait_for_successor(&self, sequencer: Option<NodeId>) {
         loop {
             let changed = self.changed.notified();
@@ -452,7 +467,10 @@ impl Elector {
             && fitness(coordinator, coordinator.id) != Fitness::Unhealthy
             && !coordinator.env.is_stopping();
         let Some(link_delay) = self.link_delay(&owners).filter(|_| is_usable) else { return Delay::UNUSABLE };
-        let delay = coordinator.replica.store_latency() + link_delay;
+        let mut delay = coordinator.replica.store_latency() + link_delay;
+        if coordinator.replica.may_lose_data() {
+            delay += LOSING_DATA_DELAY;
+        }
         u32::try_from(millis(delay)).map_or(Delay::UNUSABLE, Delay)
     }
 

@@ -230,6 +230,7 @@ impl Sequencer {
         let fence_count = self.coordinator.replica.fence_count();
         let result = self.run_batch(inbox).await;
         self.elector.end_long_batch();
+        self.elector.resign_if_losing_data();
         self.draft.batch.memory = BatchMemory::default();
         if !matches!(result, Ok(Ending::Committed)) {
             // Without the register, nothing is known about the other keys.

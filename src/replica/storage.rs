@@ -33,6 +33,11 @@ impl Replica {
         }
     }
 
+    /// Checks whether the store works, but may lose acknowledged writes at any time.
+    pub fn may_lose_data(&self) -> bool {
+        matches!(self.engine.health(), Health::LosingData { .. })
+    }
+
     /// Returns the time that a call to the store is expected to take.
     pub fn store_latency(&self) -> Duration {
         self.engine.latency()
