@@ -48,7 +48,7 @@ impl Disk {
 impl Memory {
     /// Creates an empty store.
     pub fn new(identity: &StoreIdentity, env: &Env) -> Self {
-        let state = State { epoch: epoch::generate(env, &[]), closed: false, records: Records::default() };
+        let state = State::new(epoch::generate(env, &[]), Records::default());
         Self::with_state(Arc::new(Mutex::new(state)), identity, env)
     }
 
@@ -71,7 +71,7 @@ impl Memory {
     /// Creates a store from a snapshot. The epoch is kept, which simulates an undetected rollback.
     pub fn restore(snapshot: MemorySnapshot, identity: &StoreIdentity, env: &Env) -> Self {
         let MemorySnapshot { epoch, records } = snapshot;
-        let state = State { epoch, closed: false, records };
+        let state = State::new(epoch, records);
         Self::with_state(Arc::new(Mutex::new(state)), identity, env)
     }
 
@@ -127,7 +127,16 @@ impl Memory {
         &self,
         storage_keys: &[StorageKey],
     ) -> Result<Vec<T>, StoreError> {
-        let found: Vec<StoredValue> = self.call(Access::Read, |state| Ok(state.records.get_many(storage_keys))).await?;
+        let read = |state: &mut State| {
+            let found: Vec<StoredValue> = state.records.get_many(storage_keys);
+            for (storage_key, stored) in storage_keys.iter().zip(&found) {
+                if stored.value.is_none() {
+                    state.check_not_evicted(storage_key.bucket)?;
+                }
+            }
+            Ok(found)
+        };
+        let found = self.call(Access::Read, read).await?;
         Ok(found.into_iter().map(T::from).collect())
     }
 
@@ -161,7 +170,11 @@ impl Memory {
     }
 
     pub(super) async fn scan(&self, range: ScanRange) -> Result<ScanPage, StoreError> {
-        self.call(Access::Read, |state| Ok(state.records.scan(range))).await
+        let read = |state: &mut State| {
+            state.check_not_evicted(range.bucket)?;
+            Ok(state.records.scan(range))
+        };
+        self.call(Access::Read, read).await
     }
 
     pub(super) async fn delete_bucket(&self, bucket: Bucket) -> Result<u64, StoreError> {

@@ -81,6 +81,7 @@ mod scale;
 mod scripts;
 mod sentinel;
 mod sequencer;
+mod server_eviction;
 mod sites;
 mod slow_links;
 mod stream_operations;

@@ -59,6 +59,8 @@ pub struct DiskFaults {
     pub full: bool,
     /// No write completes until the fault ends. Reads keep working.
     pub hung: bool,
+    /// The server has an eviction policy. Until this time, any call may find it short of memory.
+    pub evicts_until: Option<tokio::time::Instant>,
 }
 
 /// A way to corrupt a record.

@@ -4,6 +4,8 @@
 //! - Every call is asynchronous, and no record can be read without one.
 //! - A connection can be lost before or after the server has applied a write.
 //! - The server can lose data while the node runs. The engine notices that at its next call, and renews the epoch.
+//! - The server can evict buckets. The engine notices that only in a read that would miss a record, or in its health check.
+//! - The server can fail over to a standby that lags, and is unavailable meanwhile.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -13,15 +15,20 @@ use dynamomini_common::env::Env;
 use dynamomini_model::types::Bucket;
 use parking_lot::Mutex;
 use rand::RngExt;
+use tokio::time::Instant;
 
-use crate::health::HealthMonitor;
+use crate::health::{Fault, HealthMonitor};
 use crate::memory_state::{Access, State};
 use crate::records::Records;
-use crate::simulated::{Disk, DiskSnapshot};
+use crate::simulated::{Disk, DiskSnapshot, DiskState};
 use crate::{Health, Mutation, StoreError, StoreIdentity, epoch, limits, stores_values};
 
 const FULL: &str = "the simulated server is full";
 const DISCONNECTED: &str = "the connection to the simulated server was lost";
+const EVICTING: &str = "the simulated server may evict records";
+const FAILING_OVER: &str = "the simulated server is failing over";
+/// A server that is short of memory evicts before one in this many calls.
+const CALLS_PER_EVICTION: u32 = 200;
 
 /// The state of a server, which outlives the node's process.
 #[derive(Debug)]
@@ -31,11 +38,35 @@ pub(super) struct Server {
     has_lost_data: bool,
     /// Whether a process has opened the store and has not closed it cleanly.
     is_open: bool,
+    /// The time at which the latest failover ends.
+    promoted_at: Option<Instant>,
 }
 
 impl Server {
     pub(super) fn records(&self) -> Records {
-        self.state.lock().records.clone()
+        let state = self.state.lock();
+        let mut records = state.records.clone();
+        // The engine would find the eviction in the copy too.
+        if !state.evicted.is_empty() {
+            records.delete_bucket(Bucket::SYSTEM);
+        }
+        records
+    }
+
+    fn is_failing_over(&self) -> bool {
+        self.promoted_at.is_some_and(|at| Instant::now() < at)
+    }
+}
+
+impl DiskState {
+    fn evict(&mut self) {
+        let (Some(server), Some(owner)) = (&self.server, &self.owner) else { return };
+        let mut state = server.state.lock();
+        for bucket in owner.buckets.buckets() {
+            if self.rng.random_bool(0.5) && state.records.delete_bucket(bucket) > 0 {
+                state.evicted.insert(bucket);
+            }
+        }
     }
 }
 
@@ -46,10 +77,13 @@ impl Disk {
         disk.process += 1;
         disk.owner = Some(identity.clone());
         let server = disk.server.get_or_insert_with(|| {
-            let state = State { epoch: epoch::generate(env, &[]), closed: false, records: Records::default() };
-            Server { state: Arc::new(Mutex::new(state)), has_lost_data: false, is_open: false }
+            let state = State::new(epoch::generate(env, &[]), Records::default());
+            Server { state: Arc::new(Mutex::new(state)), has_lost_data: false, is_open: false, promoted_at: None }
         });
-        if std::mem::take(&mut server.has_lost_data) {
+        // A node that starts waits for its server.
+        server.promoted_at = None;
+        let has_evicted = !server.state.lock().evicted.is_empty();
+        if std::mem::take(&mut server.has_lost_data) || has_evicted {
             renew_epoch(&mut server.state.lock(), env);
         }
 
@@ -76,19 +110,17 @@ impl Disk {
         self.damage_server(|records| *records = snapshot.server_records);
     }
 
-    /// Evicts about a third of the buckets. As in the real engine, that also costs the system records.
-    pub fn evict_from_server(&self) {
-        let mut evicted = vec![Bucket::SYSTEM];
-        {
-            let disk = &mut *self.lock();
-            let buckets = disk.owner.iter().flat_map(|owner| owner.buckets.buckets());
-            evicted.extend(buckets.filter(|_| disk.rng.random_ratio(1, 3)));
+    /// Promotes a standby that has replicated nothing since a snapshot. All calls fail for `downtime`.
+    pub fn fail_over_server(&self, standby: DiskSnapshot, downtime: Duration) {
+        self.roll_back_server(standby);
+        if let Some(server) = &mut self.lock().server {
+            server.promoted_at = Some(Instant::now() + downtime);
         }
-        self.damage_server(|records| {
-            for bucket in evicted {
-                records.delete_bucket(bucket);
-            }
-        });
+    }
+
+    /// Evicts about half of the buckets.
+    pub fn evict_from_server(&self) {
+        self.lock().evict();
     }
 
     fn damage_server(&self, damage: impl FnOnce(&mut Records)) {
@@ -99,7 +131,11 @@ impl Disk {
     }
 }
 
+/// Starts a new epoch after a loss. As in the real engine, an eviction also costs the system records.
 fn renew_epoch(state: &mut State, env: &Env) {
+    if !std::mem::take(&mut state.evicted).is_empty() {
+        state.records.delete_bucket(Bucket::SYSTEM);
+    }
     state.epoch = epoch::generate(env, &[Some(state.epoch)]);
 }
 
@@ -153,22 +189,40 @@ impl ServerLink {
         let disconnected = || Err(StoreError::Unavailable(DISCONNECTED.to_owned()));
         let result = {
             let disk = &mut *self.disk.lock();
+            let is_short_of_memory = disk.faults.evicts_until.is_some_and(|until| Instant::now() < until);
+            if is_short_of_memory && disk.rng.random_ratio(1, CALLS_PER_EVICTION) {
+                disk.evict();
+            }
             let is_current = disk.process == self.process && !self.is_closed.load(Ordering::Relaxed);
             let Some(server) = disk.server.as_mut().filter(|_| is_current && (is_delivered || !is_disconnected)) else {
                 return disconnected();
             };
+            if server.is_failing_over() {
+                return Err(StoreError::Unavailable(FAILING_OVER.to_owned()));
+            }
             let mut state = self.state.lock();
             if std::mem::take(&mut server.has_lost_data) {
                 renew_epoch(&mut state, &self.env);
             }
-            if state.epoch == epoch { operation(&mut state) } else { Err(StoreError::EpochChanged) }
+            let result = if state.epoch == epoch { operation(&mut state) } else { Err(StoreError::EpochChanged) };
+            if matches!(result, Err(StoreError::EpochChanged)) && !state.evicted.is_empty() {
+                renew_epoch(&mut state, &self.env);
+            }
+            result
         };
         travel(latency / 2).await;
         if is_disconnected { disconnected() } else { result }
     }
 
     pub(crate) fn health(&self) -> Health {
-        if self.disk.lock().faults.full { Health::ReadOnly { reason: FULL.to_owned() } } else { self.monitor.health() }
+        let disk = self.disk.lock();
+        if disk.server.as_ref().is_some_and(Server::is_failing_over) {
+            Health::Down { reason: FAILING_OVER.to_owned() }
+        } else if disk.faults.full {
+            Health::ReadOnly { reason: FULL.to_owned() }
+        } else {
+            self.monitor.health()
+        }
     }
 
     pub(crate) fn latency(&self) -> Duration {
@@ -196,7 +250,7 @@ async fn travel(latency: Duration) {
     }
 }
 
-/// Makes an idle engine notice a loss, as the health check of the Redis engine does.
+/// Makes an idle engine notice a loss and an eviction policy, as the health check of the Redis engine does.
 async fn monitor(link: Weak<ServerLink>, env: Env) {
     loop {
         tokio::select! {
@@ -205,7 +259,11 @@ async fn monitor(link: Weak<ServerLink>, env: Env) {
             () = env.tick(limits::STORE_MAINTENANCE_INTERVAL) => {}
         }
         let Some(link) = link.upgrade() else { return };
-        if link.call(Access::Read, |_| Ok(())).await == Err(StoreError::EpochChanged) {
+        let may_evict = link.disk.lock().faults.evicts_until.is_some();
+        link.monitor.report(may_evict.then(|| Fault::LosingData(EVICTING.to_owned())));
+
+        let audit = |state: &mut State| if state.evicted.is_empty() { Ok(()) } else { Err(StoreError::EpochChanged) };
+        if link.call(Access::Read, audit).await == Err(StoreError::EpochChanged) {
             env.record_activity();
         }
     }

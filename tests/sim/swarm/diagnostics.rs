@@ -212,11 +212,13 @@ impl<'a> Inspection<'a> {
             Fault::ClockJump => {
                 is_undisturbed && self.injector.clock_error(self.cluster, impairment.node) >= NOTICEABLE_SKEW
             }
+            // A node reports that it is catching up rather than its server's policy.
+            Fault::EvictRecords => is_undisturbed && self.cluster.is_ready(impairment.node),
             // A long round trip is normal between sites, and only the clients notice that they are cut off.
             Fault::Delay | Fault::CutClients => false,
             // These faults take effect at one moment, after which the node repairs itself.
             Fault::RollBack | Fault::LyingSyncs | Fault::Corrupt => false,
-            Fault::FlushServer | Fault::EvictRecords | Fault::RollBackServer => false,
+            Fault::FlushServer | Fault::RollBackServer | Fault::FailOverServer => false,
         }
     }
 
@@ -242,7 +244,9 @@ impl<'a> Inspection<'a> {
         let history = &self.injector.timeline.impairments;
         match finding.kind {
             // These findings stay for up to an hour, or until the key is written.
-            Kind::MemberFlaps => history.iter().any(|one| matches!(one.fault.layer(), Layer::Network | Layer::Process)),
+            Kind::MemberFlaps => history.iter().any(|one| {
+                matches!(one.fault.layer(), Layer::Network | Layer::Process) || one.fault == Fault::FailOverServer
+            }),
             Kind::RecordsLost => named.iter().all(|node| self.injector.has_lost_data(*node)),
             Kind::RedisLimitation => self.plan.converted_namespace().is_some(),
             Kind::MemberOutOfDate => self.cluster.has_out_of_date_member(),

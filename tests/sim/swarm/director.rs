@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dynamomini::client::{Client, GetOptions};
+use dynamomini::cluster::NamespaceSettings;
 use dynamomini::types::Consistency;
 use dynamomini_common::limits;
 use dynamomini_model::record;
@@ -20,12 +21,13 @@ use crate::cluster::Cluster;
 use crate::layouts::instability;
 use crate::replicas::{CONVERGENCE_TIMEOUT, corrupt_records, difference_for_view, records};
 use crate::swarm::applications::registers::Registers;
-use crate::swarm::applications::{CLIENT_TIMEOUT, Round};
+use crate::swarm::applications::{CLIENT_TIMEOUT, Round, tolerate};
 use crate::swarm::change::{LEAVING_NODE, OwnershipChange};
 use crate::swarm::diagnostics::Inspection;
 use crate::swarm::faults::{Fault, Injector};
-use crate::swarm::plan::{Feature, Plan};
+use crate::swarm::plan::{Feature, Plan, namespace};
 use crate::swarm::resources;
+use crate::swarm::summary::{Situation, encountered};
 use crate::swarm::timeline::{SETTLE_TIME, Scope, numbers};
 use crate::swarm::violation::{Symptom, Violation};
 
@@ -116,7 +118,8 @@ impl Director {
                 let mut rng = round.rng("dead member");
                 let candidates: Vec<usize> = (1..=self.plan.nodes()).filter(|node| *node != LEAVING_NODE).collect();
                 let node = *candidates.choose(&mut rng).unwrap();
-                self.injector.begin(&mut self.cluster, Fault::Kill, node, Duration::MAX, &mut rng).await;
+                let fault = if self.plan.has(Feature::HungMember) { Fault::HungDisk } else { Fault::Kill };
+                self.injector.begin(&mut self.cluster, fault, node, Duration::MAX, &mut rng).await;
                 self.dead_member = Some(node);
             } else if burst == 2 && change.is_some_and(OwnershipChange::loses_node) {
                 self.injector.lose_node(&mut self.cluster, LEAVING_NODE);
@@ -259,7 +262,8 @@ impl Director {
     }
 
     /// Heals the other faults while the dead member stays down. The ownership change must then finish. Without one,
-    /// another member loses its disk and must become ready.
+    /// another member loses its disk and must become ready. A member with a hung disk gets the same time for an ownership
+    /// change, and must then allow a change of the catalog.
     pub(super) async fn work_without_dead_member(
         &mut self,
         round: &Round,
@@ -273,6 +277,10 @@ impl Director {
         if (1..=self.plan.nodes() + 1).any(|node| self.injector.has_lost_data(node)) {
             return Ok(());
         }
+        let is_hung = self.plan.has(Feature::HungMember);
+        if change.is_none() && is_hung {
+            return self.change_catalog(round, dead).await;
+        }
         if change.is_none() {
             let mut rng = round.rng("new disk");
             self.injector.begin(&mut self.cluster, Fault::LoseDisk, LEAVING_NODE, Duration::ZERO, &mut rng).await;
@@ -283,8 +291,10 @@ impl Director {
         let is_dispensable = !self.plan.has(Feature::Sites)
             && if change.is_some() { self.plan.level() == Consistency::Quorum } else { self.plan.nodes() > 3 };
         let began = Instant::now();
-        while let Some(problem) = self.find_unfinished_work(change.is_some(), is_requesting_change.get()) {
+        let mut is_finished = true;
+        while let Some(problem) = self.find_unfinished_work(dead, change.is_some(), is_requesting_change.get()) {
             if !is_dispensable && began.elapsed() > 2 * SETTLE_TIME {
+                is_finished = false;
                 break;
             }
             if began.elapsed() > RECOVERY_TIMEOUT {
@@ -293,11 +303,34 @@ impl Director {
             self.bursts(round, 1, SLOW).await;
         }
         self.bursts(round, 4, FAST).await;
+        if is_hung && is_finished && self.injector.timeline.view().layout().next.is_none() {
+            self.change_catalog(round, dead).await?;
+            encountered(Situation::ChangesWithHungMember);
+        }
+        Ok(())
+    }
+
+    /// Creates a namespace while the disk of a member hangs. The applications then run until well after the other members
+    /// have begun to enforce the new version.
+    async fn change_catalog(&mut self, round: &Round, hung: usize) -> Result<(), Violation> {
+        let began = Instant::now();
+        loop {
+            let created = self.admin.create_namespace(namespace("unrelated"), None, NamespaceSettings::default()).await;
+            let Err(error) = tolerate(created, "already exists") else { break };
+            if began.elapsed() > 2 * SETTLE_TIME {
+                let problem = format!("while the disk of n{hung} hangs, the catalog does not change: {error}");
+                return Err(Symptom::NoRecovery.with(problem));
+            }
+            self.bursts(round, 1, SLOW).await;
+        }
+        self.cluster.log("the catalog has changed");
+        self.bursts(round, 4, FAST).await;
+        self.bursts(round, 5, SLOW).await;
         Ok(())
     }
 
     /// Describes why the ownership change, or else the replacement of the disk, has not finished.
-    fn find_unfinished_work(&self, has_change: bool, is_requesting_change: bool) -> Option<String> {
+    fn find_unfinished_work(&self, dead: usize, has_change: bool, is_requesting_change: bool) -> Option<String> {
         let running = self.cluster.running();
         if !has_change {
             let reasons = self.cluster.node(LEAVING_NODE).observer().not_ready_reasons();
@@ -305,14 +338,14 @@ impl Director {
         }
         // A node that may have lost writes in a crash is no source for the partitions that it shares with the dead
         // member.
-        if running.iter().any(|node| self.cluster.node(*node).observer().is_catching_up()) {
+        if running.iter().any(|node| *node != dead && self.cluster.node(*node).observer().is_catching_up()) {
             return None;
         }
         if is_requesting_change {
             return Some("the ownership change has not been accepted".to_owned());
         }
         let members = self.members();
-        let others: Vec<usize> = running.into_iter().filter(|node| !members.contains(node)).collect();
+        let others: Vec<usize> = running.into_iter().filter(|node| *node == dead || !members.contains(node)).collect();
         instability(&self.cluster, &others)
     }
 

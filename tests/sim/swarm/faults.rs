@@ -8,6 +8,7 @@ use dynamomini_storage::{Corruption, DiskFaults, DiskSnapshot};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
+use tokio::time::Instant;
 
 use crate::cluster::{Cluster, NODES_MAX, address};
 use crate::network::Conditions;
@@ -23,6 +24,10 @@ const RECOVERY_CHECK: Duration = Duration::from_secs(4);
 pub(super) const CLIENT_HOSTS: [usize; 2] = [101, 102];
 /// Free disk space that no run uses up.
 const AMPLE_SPACE: usize = 1 << 40;
+/// The time for which a server with an eviction policy is short of memory. The node must then be able to become idle.
+const EVICTION_TIME: Duration = Duration::from_secs(5);
+/// The longest time for which a failover makes a server unavailable. The node notices its loss within [`RECOVERY_CHECK`].
+const FAILOVER_TIME_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Fault {
@@ -51,7 +56,7 @@ pub(super) enum Fault {
     Kill,
     PowerCut,
     SlowDisk,
-    /// No write completes, but reads do.
+    /// No write to the store or to a state file completes, but reads do.
     HungDisk,
     /// No file can grow.
     FullDisk,
@@ -72,10 +77,12 @@ pub(super) enum Fault {
     Corrupt,
     /// The Redis server is flushed under the running node.
     FlushServer,
-    /// The Redis server evicts some buckets.
+    /// The Redis server gets an eviction policy. It evicts some buckets at once, and more at random moments.
     EvictRecords,
     /// The state of the Redis server is copied. Later the server restarts with the copy, under the running node.
     RollBackServer,
+    /// The Redis server's standby stops replicating. Later it is promoted, and the node may crash at the same time.
+    FailOverServer,
 }
 
 /// The part of a host on which a fault acts. Faults of different layers can hit one node together, so a node may have
@@ -117,8 +124,9 @@ impl Fault {
         Self::Corrupt,
     ];
 
-    /// The faults that only a Redis server has. They take the place of some in [`Self::ALL`].
-    pub(super) const OF_SERVER: [Self; 3] = [Self::FlushServer, Self::EvictRecords, Self::RollBackServer];
+    /// The faults that only a Redis server has. They take the place of some in [`Self::ALL`], except for the failover.
+    pub(super) const OF_SERVER: [Self; 4] =
+        [Self::FlushServer, Self::EvictRecords, Self::RollBackServer, Self::FailOverServer];
 
     /// Returns the fault that corresponds to this one with Redis storage. Failing reads and writes are lost connections.
     pub(super) fn on_server(self) -> Self {
@@ -137,7 +145,7 @@ impl Fault {
             Self::Stall | Self::Pause | Self::Stop | Self::Kill | Self::PowerCut | Self::LoseDisk => Layer::Process,
             Self::SlowDisk | Self::FullDisk | Self::SmallDisk | Self::FailingWrites | Self::FailingReads => Layer::Disk,
             Self::HungDisk | Self::RollBack | Self::LyingSyncs | Self::Corrupt => Layer::Disk,
-            Self::FlushServer | Self::EvictRecords | Self::RollBackServer => Layer::Disk,
+            Self::FlushServer | Self::EvictRecords | Self::RollBackServer | Self::FailOverServer => Layer::Disk,
             Self::LowMemory => Layer::Memory,
             Self::ClockJump => Layer::Clock,
         }
@@ -163,7 +171,7 @@ struct Active {
     until: Duration,
     /// The index of the fault's impairment in the timeline.
     impairment: usize,
-    /// A number between 0 and 1 that selects the loss rate or the delay of a network fault.
+    /// A number between 0 and 1 that selects the loss rate or the delay of a network fault, or the course of a failover.
     severity: f64,
     snapshot: Option<DiskSnapshot>,
 }
@@ -282,7 +290,8 @@ impl Injector {
 
         let disk = cluster.host(node).disk.clone();
         let healthy = DiskFaults::default();
-        let snapshot = matches!(fault, Fault::RollBack | Fault::RollBackServer).then(|| disk.snapshot());
+        let snapshot =
+            matches!(fault, Fault::RollBack | Fault::RollBackServer | Fault::FailOverServer).then(|| disk.snapshot());
         match fault {
             Fault::Stall => cluster.network.set_paused(address(node).ip(), true),
             Fault::Pause => cluster.pause(node),
@@ -322,14 +331,17 @@ impl Injector {
                 }
             }
             Fault::FlushServer => disk.flush_server(),
-            Fault::EvictRecords => disk.evict_from_server(),
+            Fault::EvictRecords => {
+                disk.set_faults(DiskFaults { evicts_until: Some(Instant::now() + EVICTION_TIME), ..healthy });
+                disk.evict_from_server();
+            }
             Fault::LowMemory => cluster.host(node).set_low_memory(true),
             Fault::ClockJump => {
                 let jump = [20, 500, 5_000, 60_000, 3_600_000].choose(rng).unwrap() * [1, -1].choose(rng).unwrap();
                 cluster.log(&format!("  the clock is off by {jump} ms"));
                 cluster.skew(node, self.clock_offset_ms + jump);
             }
-            // A rollback takes effect when it ends, and network faults are applied below.
+            // A rollback or a failover takes effect when it ends, and network faults are applied below.
             _ => {}
         }
 
@@ -427,6 +439,7 @@ impl Injector {
         let Active { fault, node, .. } = active;
         cluster.log(&format!("end of {fault:?} at n{node}"));
         let disk = cluster.host(node).disk.clone();
+        let mut has_stopped = fault.layer() == Layer::Process || fault.leaves_stale_disk();
         match fault {
             Fault::Stall => cluster.network.set_paused(address(node).ip(), false),
             Fault::Pause => cluster.resume(node),
@@ -438,6 +451,16 @@ impl Injector {
                 disk.restore(active.snapshot.take().unwrap());
             }
             Fault::RollBackServer => disk.roll_back_server(active.snapshot.take().unwrap()),
+            Fault::FailOverServer => {
+                disk.fail_over_server(active.snapshot.take().unwrap(), FAILOVER_TIME_MAX.mul_f64(active.severity));
+                let has_process_fault =
+                    self.active.iter().any(|other| other.node == node && other.fault.layer() == Layer::Process);
+                if active.severity < 0.4 && !has_process_fault && cluster.running().contains(&node) {
+                    cluster.log("  and the node crashes");
+                    cluster.crash(node);
+                    has_stopped = true;
+                }
+            }
             Fault::LyingSyncs => drop(cluster.power_cut(node)),
             _ => {}
         }
@@ -446,8 +469,7 @@ impl Injector {
         }
         self.update_links(cluster);
 
-        let needs_start =
-            (fault.layer() == Layer::Process || fault.leaves_stale_disk()) && !cluster.running().contains(&node);
+        let needs_start = has_stopped && !cluster.running().contains(&node);
         if needs_start && let Err(error) = cluster.try_restart_node(node).await {
             let has_disk_fault =
                 self.active.iter().any(|other| other.node == node && other.fault.layer() == Layer::Disk);
@@ -490,10 +512,11 @@ impl Injector {
         cluster.log("all faults are healed");
     }
 
-    /// Ends all faults but the one that has stopped the process of a node.
+    /// Ends all faults but the one that has stopped the process or the disk of a node.
     pub(super) async fn heal_except(&mut self, cluster: &mut Cluster, node: usize) {
         for active in &mut self.active {
-            if active.node != node || active.fault.layer() != Layer::Process {
+            let keeps_node_down = active.fault.layer() == Layer::Process || active.fault == Fault::HungDisk;
+            if active.node != node || !keeps_node_down {
                 active.until = Duration::ZERO;
             }
         }

@@ -1,7 +1,8 @@
 //! Judges the outcome and the latency of every small request against the timeline.
 //!
-//! A request must succeed promptly if its node and a quorum of its key's owners are healthy and reach each other. An
-//! `update` needs only W such nodes, owners or not, once the cluster has noticed the faults. A request that cannot succeed must fail before its deadline, once its node has had time to notice.
+//! A request must succeed promptly if its node and a quorum of its key's owners are healthy and reach each other. Once
+//! the cluster has noticed the faults, its node needs no working disk, and an `update` needs only W such nodes, owners or
+//! not. A request that cannot succeed must fail before its deadline, once its node has had time to notice.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -80,8 +81,12 @@ pub(super) fn check(plan: &Plan, timeline: &Timeline, entries: &[Entry]) -> Judg
     let mut judgement = Judgement::default();
     for entry in entries {
         let request = Request::new(plan, timeline, entry);
-        let symptom = if request.has_healthy_quorum(&request.impairments) {
+        let symptom = if request.has_healthy_quorum(&request.impairments, None) {
             judgement.judged += 1;
+            request.has_failed().then_some(Symptom::RequestFails)
+        } else if request.has_quorum_despite_hung_disk() {
+            judgement.judged += 1;
+            encountered(Situation::RequestAtHungNode);
             request.has_failed().then_some(Symptom::RequestFails)
         } else if request.has_sloppy_quorum() {
             judgement.judged += 1;
@@ -205,12 +210,24 @@ impl<'a> Request<'a> {
         [self.level, Consistency::Quorum].into_iter().all(|level| is_quorum(self.plan, level, origin, owners, votes))
     }
 
-    fn has_healthy_quorum(&self, impairments: &[&Impairment]) -> bool {
+    /// Checks whether the request's node reaches a quorum that does not include the node `without`.
+    fn has_healthy_quorum(&self, impairments: &[&Impairment], without: Option<usize>) -> bool {
         let origins: Vec<usize> = self.entry.node.into_iter().chain(self.entry.client_host).collect();
         let has_quorum = |owners: &Vec<usize>| {
-            has_healthy_group(impairments, &origins, owners, |group| self.is_quorum(owners, group))
+            let voters: Vec<usize> = owners.iter().copied().filter(|owner| Some(*owner) != without).collect();
+            has_healthy_group(impairments, &origins, &voters, |group| self.is_quorum(owners, group))
         };
         self.entry.node.is_none_or(|node| self.members.contains(&node)) && self.owner_sets.iter().all(has_quorum)
+    }
+
+    /// Checks whether the disk of the request's node has long been hung, and the other owners have a healthy quorum.
+    fn has_quorum_despite_hung_disk(&self) -> bool {
+        let is_own_disk = |one: &&Impairment| {
+            one.fault == Fault::HungDisk && Some(one.node) == self.entry.node && one.spans(self.window)
+        };
+        let (hung, others): (Vec<&Impairment>, Vec<&Impairment>) =
+            self.impairments.iter().copied().partition(is_own_disk);
+        !hung.is_empty() && self.has_healthy_quorum(&others, self.entry.node)
     }
 
     /// Checks whether the request is an `update` whose node reaches another member, while all other nodes are either healthy
@@ -249,7 +266,7 @@ impl<'a> Request<'a> {
         };
         let without_restarts: Vec<&Impairment> =
             self.impairments.iter().copied().filter(|one| !is_restart(one)).collect();
-        if self.has_healthy_quorum(&without_restarts) {
+        if self.has_healthy_quorum(&without_restarts, None) {
             return Some(Symptom::RequestFails);
         }
 

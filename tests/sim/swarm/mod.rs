@@ -9,12 +9,14 @@
 //! | `timeline`, `journal` | The simulation's own records of faults and layouts, and of small requests. |
 //! | `liveness`, `diagnostics`, `resources` | The other checkers. |
 //! | `histories`, `planned` | Seeds without faults: long histories of the membership, and slow planned operations. |
+//! | `directed` | Plans that stage combinations of storage faults which few seeds select. |
 //! | `violation` | The kinds of failure. |
 //! | `summary` | The totals of many runs. |
 
 mod applications;
 mod change;
 mod diagnostics;
+mod directed;
 mod director;
 mod faults;
 mod histories;

@@ -124,6 +124,8 @@ pub(super) enum Feature {
     /// A member is killed in the first round, and stays down until the ownership change has finished, or else until
     /// another member has replaced its disk.
     DeadMember,
+    /// That member keeps running with a hung disk instead, and the catalog changes while it does.
+    HungMember,
     /// All nodes stop, and start again in a random order with one empty disk.
     ColdStart,
     /// A node is down, paused or cut off for so long that the others collect garbage without it.
@@ -137,7 +139,7 @@ pub(super) enum Feature {
 }
 
 /// Every feature, with the percentage of seeds that select it. Features that need much simulated time are rarer.
-const FEATURES: [(Feature, u32); 63] = [
+const FEATURES: [(Feature, u32); 64] = [
     (Feature::MoreNodes, 40),
     (Feature::Sites, 25),
     (Feature::LossyNetwork, 40),
@@ -197,6 +199,7 @@ const FEATURES: [(Feature, u32); 63] = [
     (Feature::GarbageCollection, 8),
     (Feature::Outage, 45),
     (Feature::DeadMember, 15),
+    (Feature::HungMember, 40),
     (Feature::ColdStart, 8),
     (Feature::Absence, 4),
     (Feature::SecondFailure, 50),
@@ -218,6 +221,8 @@ const KNOBS: [(Knob, &[u32]); 8] = [
 const KNOB_PERCENT: u32 = 35;
 /// The percentage of seeds that have hung disks in addition to their other faults.
 const HUNG_DISK_PERCENT: u32 = 15;
+/// The percentage of seeds with Redis storage that have failovers in addition to their other faults.
+const FAILOVER_PERCENT: u32 = 40;
 
 /// The namespaces of the applications that do not use the default namespace.
 pub(super) const CARTS: &str = "carts";
@@ -301,6 +306,9 @@ impl Plan {
 
         if plan.has(Feature::RedisStorage) {
             plan.faults = plan.faults.iter().map(|fault| fault.on_server()).collect();
+            if selects(&Fault::FailOverServer, FAILOVER_PERCENT) {
+                plan.faults.insert(Fault::FailOverServer);
+            }
         }
 
         // At `local-quorum`, concurrent overwrites are ordered by the wall clock, so a wrong clock may lose one by design.
@@ -332,6 +340,15 @@ impl Plan {
         plan.faults.insert(Fault::Partition);
         plan.faults.extend([Fault::Isolate, Fault::Kill, Fault::ClockJump].choose(&mut plan.rng("second fault")));
         plan.fault_kinds = plan.faults.iter().copied().collect();
+        plan
+    }
+
+    /// Returns a plan that has only these features and faults. The seed makes the remaining choices.
+    pub(super) fn directed(seed: u64, features: &[Feature], faults: &[Fault]) -> Self {
+        let mut plan = Self::new(seed).only(|_| false);
+        plan.features.extend(features);
+        plan.faults.extend(faults);
+        plan.fault_kinds = faults.to_vec();
         plan
     }
 

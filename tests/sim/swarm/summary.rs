@@ -39,6 +39,10 @@ pub(super) enum Situation {
     RestoredStream,
     /// An `update` had to succeed without a majority of its key's owners.
     UpdateWithoutMajority,
+    /// An ownership change and a change of the catalog have finished while a member's disk was hung.
+    ChangesWithHungMember,
+    /// A request had to succeed although the disk of its node was hung.
+    RequestAtHungNode,
 }
 
 thread_local! {

@@ -77,7 +77,7 @@ impl Impairment {
             Fault::SlowDisk => 3 * second + polls,
             // A restarted node also needs up to three seconds for its startup check.
             Fault::Stop | Fault::Kill | Fault::PowerCut => reconnection + 3 * second,
-            Fault::LoseDisk | Fault::RollBack | Fault::LyingSyncs => reconnection + 3 * second,
+            Fault::LoseDisk | Fault::RollBack | Fault::LyingSyncs | Fault::FailOverServer => reconnection + 3 * second,
             _ => reconnection,
         };
         self.end.saturating_add(aftermath.min(SETTLE_TIME))

@@ -232,7 +232,7 @@ fn ensure(condition: bool, details: impl FnOnce() -> String) -> Result<(), Viola
 }
 
 /// Accepts the error that a repeated change gets if its first attempt was applied.
-fn tolerate<T>(result: Result<T, ClientError>, text: &str) -> Result<(), ClientError> {
+pub(super) fn tolerate<T>(result: Result<T, ClientError>, text: &str) -> Result<(), ClientError> {
     match result {
         Err(error) if !error.to_string().contains(text) => Err(error),
         _ => Ok(()),
