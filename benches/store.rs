@@ -54,7 +54,10 @@ async fn run(cache_mib: usize, records: u64) {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let url = format!("unix://{}/socket", dir.path().display());
-    let config = StoreConfig::Redis(RedisConfig::new(url, dir.path().join("memo")));
+    let config = StoreConfig::Redis(RedisConfig {
+        durability: Durability::Off,
+        ..RedisConfig::new(url, dir.path().join("memo"))
+    });
     measure("redis, unix socket, no AOF", &config, records, Some(&server)).await;
     server.kill().expect("the server was started");
     server.wait().expect("the server was started");

@@ -126,8 +126,10 @@ impl NodeConfig {
 pub struct StorageConfig {
     /// The storage engine.
     pub engine: EngineConfig,
-    /// The sync policy of the embedded engine.
+    /// The sync policy of the embedded engine, or the weakest one that a Redis server may have.
     pub durability: Durability,
+    /// The durability of a Redis server that does not reveal its settings, according to the operator.
+    pub server_durability: Option<Durability>,
     /// The size of the embedded engine's cache, in bytes.
     pub cache_bytes: usize,
     /// The configured memory limit of the process, in bytes.
@@ -145,7 +147,7 @@ pub enum EngineConfig {
     Memory,
 }
 
-/// The embedded engine's policy for syncing to disk.
+/// A policy for syncing to disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
     /// Leave flushing to the operating system.
@@ -574,14 +576,16 @@ fn storage(merged: &mut MergedSettings) -> Option<StorageConfig> {
         _ => EngineConfig::Embedded,
     };
 
-    let durability = match merged.text("storage.durability")? {
+    let parse_durability = |text: &str| match text {
         "off" => Durability::Off,
         "interval" => Durability::Interval(millis(merged, "storage.interval_ms")),
         _ => Durability::EveryBatch,
     };
+    let durability = parse_durability(merged.text("storage.durability")?);
+    let server_durability = merged.text("storage.redis.server_durability").map(parse_durability);
     let cache_bytes = usize::try_from(merged.number("storage.cache_mib")).ok()?.checked_mul(1 << 20);
     let memory_limit = Some(merged.number("storage.memory_limit_mib") << 20).filter(|bytes| *bytes > 0);
-    Some(StorageConfig { engine, durability, cache_bytes: cache_bytes?, memory_limit })
+    Some(StorageConfig { engine, durability, server_durability, cache_bytes: cache_bytes?, memory_limit })
 }
 
 fn is_atomic(merged: &MergedSettings, namespace: &Namespace) -> bool {

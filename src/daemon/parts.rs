@@ -128,13 +128,17 @@ pub(super) fn store_identity(cluster: &ClusterInfo) -> StoreIdentity {
     StoreIdentity { cluster: cluster.cluster.clone(), node: cluster.node.clone(), buckets: cluster.partitions }
 }
 
-pub(super) fn store_config(config: &NodeConfig) -> anyhow::Result<StoreConfig> {
-    let storage = &config.storage;
-    let durability = match storage.durability {
+fn store_durability(durability: Durability) -> dynamomini_storage::Durability {
+    match durability {
         Durability::Off => dynamomini_storage::Durability::Off,
         Durability::Interval(interval) => dynamomini_storage::Durability::Interval(interval),
         Durability::EveryBatch => dynamomini_storage::Durability::EveryBatch,
-    };
+    }
+}
+
+pub(super) fn store_config(config: &NodeConfig) -> anyhow::Result<StoreConfig> {
+    let storage = &config.storage;
+    let durability = store_durability(storage.durability);
     let memory_probe = dynamomini_storage::MemoryProbe::system(storage.memory_limit);
     Ok(match &storage.engine {
         EngineConfig::Memory => StoreConfig::Memory,
@@ -159,6 +163,8 @@ pub(super) fn store_config(config: &NodeConfig) -> anyhow::Result<StoreConfig> {
                 connect_timeout: redis.connect_timeout,
                 response_timeout: redis.response_timeout,
                 cache_bytes: storage.cache_bytes.min(cache_max),
+                durability,
+                server_durability: storage.server_durability.map(store_durability),
                 key_prefix: redis.prefix.clone(),
                 ..dynamomini_storage::RedisConfig::new(redis.endpoint.to_string(), config.data_dir.join("redis.state"))
             })

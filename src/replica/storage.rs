@@ -9,7 +9,7 @@ use dynamomini_model::record;
 use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::Epoch;
 use dynamomini_model::version::Context;
-use dynamomini_storage::{Health, MemoryReport, StorageKey, StoreError, StoreSize, Warning};
+use dynamomini_storage::{Health, MemoryReport, StorageKey, StoreError, StoreSize};
 use dynamomini_wire::sync::TreeId;
 
 use crate::trees::Trees;
@@ -69,11 +69,6 @@ impl Replica {
     /// Returns the arguments of a `redis-cli` command that reads a record, if the records are in Redis.
     pub fn read_command(&self, storage_key: &StorageKey) -> Option<Vec<String>> {
         self.engine.read_command(storage_key)
-    }
-
-    /// Returns warnings about conditions that could cause data loss.
-    pub async fn risks(&self) -> Vec<Warning> {
-        self.engine.risks().await
     }
 
     /// Checks whether the store is so close to its memory limit that it trades speed for memory.

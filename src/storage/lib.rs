@@ -834,15 +834,6 @@ impl Engine {
         dispatch!(self, engine => engine.recurring_error())
     }
 
-    /// Returns the ways in which the current configuration of the Redis server may lose data.
-    pub async fn risks(&self) -> Vec<Warning> {
-        match self {
-            Self::Memory(_) | Self::Embedded(_) => Vec::new(),
-            #[cfg(feature = "redis")]
-            Self::Redis(engine) => engine.risks().await,
-        }
-    }
-
     /// Closes the store for all clones and records a clean shutdown, so that the next open can keep the epoch.
     ///
     /// # Errors

@@ -277,7 +277,8 @@ impl Cluster {
             },
             Storage::Redis => {
                 let server = self.servers.entry(index).or_insert_with(|| Server::start(path.join("redis")));
-                StoreConfig::Redis(RedisConfig::new(format!("unix://{}", server.socket().display()), path.join("memo")))
+                let config = RedisConfig::new(format!("unix://{}", server.socket().display()), path.join("memo"));
+                StoreConfig::Redis(RedisConfig { durability: Durability::Off, ..config })
             }
         }
     }

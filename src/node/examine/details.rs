@@ -149,10 +149,7 @@ pub(crate) fn site_lag(core: &Core) -> Vec<SiteLag> {
 }
 
 async fn storage_alerts(core: &Core) -> Vec<StorageAlert> {
-    let risks = core.replica.risks().await.into_iter();
-    let mut alerts: Vec<_> =
-        risks.map(|risk| StorageAlert::new(AlertKind::MayLoseData, risk.finding, risk.remedy)).collect();
-    alerts.extend(replica_alerts(core));
+    let mut alerts = replica_alerts(core);
     // A server that is down has no figures, and has a finding of its own.
     if core.replica.engine_name() == "redis"
         && core.replica.health_status() != StorageHealth::Down

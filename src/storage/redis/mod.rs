@@ -67,8 +67,6 @@ use crate::{
 
 /// The maximum time that `close` waits for the monitoring task to finish.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time that [`Redis::risks`] waits for a handshake in progress.
-const RISKS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The number of sessions that one call may use. A call tries the current session, and retries in a new session if the
 /// current session turns out to be stale.
 const SESSIONS_PER_CALL: usize = 2;
@@ -106,13 +104,6 @@ impl Redis {
         let link = Arc::new(link);
         scope.spawn("store.keeper", monitor(Arc::downgrade(&link), scope.clone()));
         Ok((Self { link, buckets: identity.buckets, scope: Arc::new(StopOnDrop(scope)) }, warnings))
-    }
-
-    /// Returns the warnings from the last check of the server. Returns an empty list if a handshake holds the lock for
-    /// longer than `RISKS_TIMEOUT`.
-    pub(super) async fn risks(&self) -> Vec<Warning> {
-        let state = tokio::time::timeout(RISKS_TIMEOUT, self.link.state.lock()).await;
-        state.map(|state| state.server.warnings()).unwrap_or_default()
     }
 
     pub(super) fn buckets(&self) -> Partitions {

@@ -37,7 +37,7 @@ pub(super) async fn open(
     let scripts = Scripts::new(&config.key_prefix, identity.buckets);
     let name = dialer.name.clone();
     let (mut connection, server) = dialer.dial().await?;
-    let mut warnings = server.warnings();
+    let mut warnings = Vec::new();
     if ServerMemory::of(&server).limit.is_none() {
         let finding = format!("{name} has no maxmemory, so nothing keeps it from running out of memory");
         warnings.push(Warning::new(finding, "set maxmemory to about a third of the host's memory"));

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use redis::RedisError;
 use redis::aio::MultiplexedConnection;
 
-use crate::{OpenError, Warning};
+use crate::OpenError;
 
 /// The server's statistics and relevant configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -19,9 +19,8 @@ pub(super) struct ServerInfo {
 }
 
 /// The settings that the engine reads.
-const SETTINGS: [&str; 10] = [
+const SETTINGS: [&str; 9] = [
     "maxmemory-policy",
-    "appendonly",
     "appendfsync",
     "no-appendfsync-on-rewrite",
     "save",
@@ -98,11 +97,6 @@ impl ServerInfo {
         self.info("connected_slaves") == "0" && self.info("repl_backlog_active") == "0"
     }
 
-    /// Checks whether the server suspends syncs while it rewrites its append-only file or saves a snapshot.
-    fn pauses_syncing(&self) -> bool {
-        self.config("no-appendfsync-on-rewrite") == Some("yes")
-    }
-
     /// Returns the reason why the server may be losing data, if any.
     pub(super) fn losing_data(&self) -> Option<String> {
         let policy = self.policy();
@@ -163,35 +157,6 @@ impl ServerInfo {
         self.info("redis_version").split('.').next().and_then(|major| major.parse().ok()).unwrap_or(0)
     }
 
-    /// Returns warnings about the server's persistence settings.
-    pub(super) fn warnings(&self) -> Vec<Warning> {
-        let Some(config) = &self.config else {
-            return vec![Warning::new(
-                "Redis does not permit CONFIG GET, so its durability is unknown and every restart of it counts \
-                     as data loss",
-                "allow the node's user `+config|get` (Redis 7) or `+config` (Redis 6)",
-            )];
-        };
-
-        let aof = self.info("aof_enabled") == "1";
-        let finding = match config.get("appendfsync").map(String::as_str) {
-            Some("always") if aof && !self.pauses_syncing() => return Vec::new(),
-            Some("always") if aof => {
-                let finding = "while Redis saves, a crash of its host loses up to 30 seconds of acknowledged writes";
-                return vec![Warning::new(finding, "set `no-appendfsync-on-rewrite no`")];
-            }
-            Some("everysec") if aof => "a crash of the Redis host loses about the last second of acknowledged writes",
-            _ if aof => "a crash of the Redis host loses up to 30 seconds of acknowledged writes",
-            _ if config.get("save").is_some_and(|save| !save.is_empty()) => {
-                "a crash of Redis loses all acknowledged writes since its last snapshot"
-            }
-            _ => "persistence is off: when Redis stops, all its data is lost",
-        };
-
-        let remedy = "set `appendonly yes` and `appendfsync always` to make acknowledged writes durable";
-        vec![Warning::new(finding, remedy)]
-    }
-
     fn policy(&self) -> &str {
         self.config("maxmemory-policy").unwrap_or_else(|| self.info("maxmemory_policy"))
     }
@@ -232,19 +197,6 @@ mod tests {
             assert!(server(bad, &[]).check("r").is_err(), "{bad}");
         }
         assert!(server("", &[("maxmemory-policy", "volatile-ttl")]).check("r").is_err());
-    }
-
-    #[test]
-    fn warnings_describe_durability() {
-        let aof = "aof_enabled:1";
-        assert_eq!(server(aof, &[("appendfsync", "always")]).warnings(), []);
-        let paused = server(aof, &[("appendfsync", "always"), ("no-appendfsync-on-rewrite", "yes")]);
-        assert!(paused.warnings()[0].finding.contains("while Redis saves"));
-        let finding = |info, config: &[_]| server(info, config).warnings()[0].finding.clone();
-        assert!(finding(aof, &[("appendfsync", "everysec")]).contains("last second"));
-        assert!(finding("", &[("save", "3600 1")]).contains("snapshot"));
-        assert!(finding("", &[("save", "")]).contains("persistence is off"));
-        assert!(ServerInfo::default().warnings()[0].finding.contains("CONFIG GET"));
     }
 
     #[test]

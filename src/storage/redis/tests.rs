@@ -637,8 +637,7 @@ async fn minimal_acl_works_and_auth_errors_have_remedies() {
     let error = open(&config).await.unwrap_err();
     assert!(error.to_string().contains("may run INFO, and SELECT"), "{error}");
     config.username = Some("node".into());
-    let (engine, warnings) = open(&config).await.unwrap();
-    assert!(warnings[0].to_string().contains("CONFIG GET"), "{warnings:?}");
+    let (engine, _) = open(&config).await.unwrap();
     contract::check(&engine).await;
     config.url = format!("redis://node:secret@127.0.0.1:{port}/2");
     (config.username, config.password) = (None, None);

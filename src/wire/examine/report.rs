@@ -314,7 +314,7 @@ pub enum AlertKind {
     DiskLow,
     /// The disk or the connection to the Redis server keeps returning errors.
     RecurringErrors,
-    /// A setting of the Redis server allows it to lose data.
+    /// A setting of the Redis server allows it to lose data. Only release 0.5 reports this; later ones reject such a server.
     MayLoseData,
     /// A kind that this release does not know.
     #[serde(other)]
