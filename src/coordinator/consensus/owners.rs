@@ -48,6 +48,8 @@ pub enum Fitness {
     Healthy,
     /// The node works, but its disk or its link would use up much of a request's time.
     Slow,
+    /// The node works, but its store may lose records at any time.
+    LosingData,
     Unhealthy,
 }
 
@@ -55,14 +57,17 @@ pub fn fitness(shared: &Shared, node: NodeId) -> Fitness {
     if node == shared.id {
         return match shared.replica.health() {
             _ if !can_vote(shared, node, ReadScope::All) => Fitness::Unhealthy,
-            Health::Ok | Health::LosingData { .. } => Fitness::Healthy,
+            Health::Ok => Fitness::Healthy,
             Health::Slow { .. } => Fitness::Slow,
+            Health::LosingData { .. } => Fitness::LosingData,
             Health::ReadOnly { .. } | Health::Down { .. } => Fitness::Unhealthy,
         };
     }
     let peer = shared.peer(node);
     if !(peer.accepts(Access::Read) && peer.accepts(Access::Write) && peer.state() == PeerState::Responsive) {
         Fitness::Unhealthy
+    } else if peer.storage() == StorageHealth::LosingData {
+        Fitness::LosingData
     } else if peer.storage() == StorageHealth::Slow || peer.is_silent() || peer.is_distant(shared.timeouts.replica) {
         Fitness::Slow
     } else {
