@@ -70,7 +70,7 @@ impl StateFile {
 
         let file = self.clone();
         let body = postcard::to_stdvec(value).map_err(io::Error::other)?;
-        let saved = env.blocking(move || file.save(&body).map(|()| guard)).await;
+        let saved = env.write_file(move || file.save(&body).map(|()| guard)).await;
         saved.unwrap_or_else(|| Err(io::Error::other("the node is shutting down")))
     }
 

@@ -532,6 +532,7 @@ impl Cluster {
         let seed = self.simulation.derive(&format!("disk {number}"));
         let host = self.hosts.entry(number).or_insert_with(|| Host::new(seed, self.setup.limits_memory));
         world.skew(host.skew_ms);
+        world.attach(&host.disk);
         if self.setup.uses_server {
             return Ok(Engine::Memory(host.disk.open_server(identity, &world.env())));
         }

@@ -10,11 +10,12 @@ use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use dynamomini_common::env::{BoxTask, Env, World};
+use dynamomini_storage::Disk;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use ring::digest;
@@ -28,6 +29,8 @@ use tracing_subscriber::fmt::time::FormatTime;
 pub(crate) const EPOCH_MS: u64 = 1_767_225_600_000;
 /// The limit on a scenario's virtual time. Without it, a deadlocked scenario would hang forever.
 const TIME_LIMIT: Duration = Duration::from_secs(24 * 3600);
+/// The interval at which a write checks whether its disk still hangs.
+const HUNG_DISK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The state that all worlds of a simulation share.
 #[derive(Clone)]
@@ -148,6 +151,7 @@ impl Simulation {
             suspended: Arc::default(),
             polls: Arc::default(),
             cost: Arc::default(),
+            disk: OnceLock::new(),
         })
     }
 
@@ -171,6 +175,8 @@ pub(crate) struct SimWorld {
     suspended: Suspended,
     polls: Arc<AtomicU64>,
     cost: CostMeter,
+    /// The simulated disk of the process, if it has one.
+    disk: OnceLock<Disk>,
 }
 
 struct SpawnedTask {
@@ -253,6 +259,11 @@ impl SimWorld {
         self.is_cpu_bound.store(is_cpu_bound, Ordering::Relaxed);
     }
 
+    /// Makes the writes of state files wait while this disk hangs.
+    pub(crate) fn attach(&self, disk: &Disk) {
+        self.disk.set(disk.clone()).expect("a process has one disk");
+    }
+
     /// Sets the offset of the wall clock.
     pub(crate) fn skew(&self, milliseconds: i64) {
         self.skew_ms.store(milliseconds, Ordering::Relaxed);
@@ -298,6 +309,17 @@ impl World for SimWorld {
     fn blocking(&self, job: Box<dyn FnOnce() + Send + 'static>) {
         // Run the job inline, because a separate thread would finish at a time that the seed does not control.
         job();
+    }
+
+    fn write_file(&self, job: Box<dyn FnOnce() + Send + 'static>) {
+        let Some(disk) = self.disk.get().filter(|disk| disk.faults().hung).cloned() else { return job() };
+        let write = async move {
+            while disk.faults().hung {
+                tokio::time::sleep(HUNG_DISK_INTERVAL).await;
+            }
+            job();
+        };
+        self.spawn("hung-write", Box::pin(write));
     }
 
     fn is_cpu_bound(&self, _scheduling_delay: Duration) -> bool {

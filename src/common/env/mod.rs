@@ -110,6 +110,11 @@ pub trait World: Send + Sync + 'static {
         tokio::task::spawn_blocking(job);
     }
 
+    /// Like [`Self::blocking`], for work that writes a file and therefore waits for as long as the disk hangs.
+    fn write_file(&self, job: Box<dyn FnOnce() + Send + 'static>) {
+        self.blocking(job);
+    }
+
     /// Decides whether the process is CPU-bound, given the average time that a runnable task waits for a core.
     fn is_cpu_bound(&self, scheduling_delay: Duration) -> bool {
         scheduling_delay >= CPU_BOUND_DELAY
@@ -246,6 +251,14 @@ impl Env {
         let average = self.scheduling_delay_us.load(Ordering::Relaxed);
         self.scheduling_delay_us.store((31 * average + sample) / 32, Ordering::Relaxed);
         Some(result)
+    }
+
+    /// Like [`Self::blocking`], for work that writes a file.
+    #[cfg(feature = "server")]
+    pub(crate) async fn write_file<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        let (done, result) = oneshot::channel();
+        self.world.write_file(Box::new(move || drop(done.send(job()))));
+        result.await.ok()
     }
 
     /// Checks whether tasks have recently had to wait for a core. Larger batches then save more time than it takes to
