@@ -7,6 +7,8 @@
 #[cfg(feature = "server")]
 pub mod clock_skew;
 pub mod coverage;
+#[cfg(feature = "server")]
+pub mod disk_wait;
 pub mod env;
 #[cfg(feature = "server")]
 pub mod envelope;

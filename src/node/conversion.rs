@@ -196,7 +196,9 @@ async fn list_keys(
 }
 
 fn is_up(core: &Core, view: &ClusterView, member: NodeId) -> bool {
-    member == core.id || !core.peer(member).state().is_absent() && !view.layout().is_dead(&view.name_of(member))
+    let peer = core.peer(member);
+    member == core.id
+        || !peer.state().is_absent() && !peer.is_storage_down() && !view.layout().is_dead(&view.name_of(member))
 }
 
 /// Waits until the members that are up have delivered their current hints to each other. Until then, a sibling may exist

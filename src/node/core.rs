@@ -4,6 +4,7 @@ use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 use dynamomini_atomic::AtomicNamespaces;
+use dynamomini_common::disk_wait::DiskWait;
 use dynamomini_common::headroom::Headroom;
 use dynamomini_common::log_limiter::LogLimiter;
 use dynamomini_coordinator::Coordinator;
@@ -56,6 +57,8 @@ pub(crate) struct Core {
     pub(crate) node_admission: Arc<Admission>,
     pub(crate) headroom: Arc<Headroom>,
     pub(crate) process: ProcessHost,
+    /// Limits the wait of a report for the free space of the disk.
+    pub(crate) disk: DiskWait,
     pub(crate) slow_log: LogLimiter,
     pub(crate) redis_meters: Arc<RedisMeters>,
     pub(crate) redis_limitations: Arc<RedisLimitations>,

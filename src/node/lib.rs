@@ -50,6 +50,7 @@ use std::time::Duration;
 pub use admission::AdmissionLimits;
 pub use audit::{AUDIT_TARGET, AuditOutcome};
 pub use client_list::{ClientDirectory, ClientList};
+use dynamomini_common::disk_wait::DiskWait;
 use dynamomini_common::env::Env;
 use dynamomini_common::log_limiter::LogLimiter;
 use dynamomini_coordinator::{Coordinator, ReplicaTimeouts};
@@ -344,6 +345,7 @@ impl Node {
             node_admission: Admission::for_nodes(headroom.clone(), round_memory),
             headroom,
             process,
+            disk: DiskWait::default(),
             slow_log: LogLimiter::new(limits::SLOW_LOGGED_PER_SECOND, Duration::from_secs(1)),
             redis_meters,
             redis_limitations: Arc::default(),

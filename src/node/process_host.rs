@@ -29,7 +29,7 @@ pub trait Host: Send + Sync + 'static {
         None
     }
 
-    /// Returns the space on the disk that holds the data directory, if it is available.
+    /// Returns the space on the disk that holds the data directory, if it is available. This may block.
     fn disk(&self) -> Option<DiskSpace> {
         None
     }

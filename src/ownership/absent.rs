@@ -83,13 +83,18 @@ pub(super) async fn clear_missed_copy(rebalancer: Arc<Rebalancer>) {
     let has_caught_up = |gate: &ReadGate| gate.phase() == RecoveryPhase::Serving && ownership.state().has_missed_copy;
     loop {
         wait_idle(gate.wait_until(has_caught_up)).await;
-        let guard = ownership.write_lock.clone().lock_owned().await;
-        // The node may have adopted another layout meanwhile.
-        if !has_caught_up(gate) {
-            continue;
-        }
-        let saved = save(&ownership.files.missed_copy, &false, guard, &rebalancer.env).await;
-        let saved = saved.map(|_guard| ownership.state().has_missed_copy = false);
+        let saved = match rebalancer.lock_saved().await {
+            // The node may have adopted another layout meanwhile.
+            Ok(_) if !has_caught_up(gate) => continue,
+            Ok((guard, _)) => {
+                // An unsaved layout can set the flag again during the write.
+                ownership.state().has_missed_copy = false;
+                let saved = save(&ownership.files.missed_copy, &false, guard, &rebalancer.env).await.map(drop);
+                ownership.state().has_missed_copy |= saved.is_err();
+                saved
+            }
+            Err(error) => Err(error),
+        };
         track("record the end of catching up", "", &saved);
         if saved.is_err() {
             pause(SAVE_RETRY_DELAY).await;

@@ -121,7 +121,8 @@ pub(super) async fn collect(base: &NodeHandles, newcomer: Option<&NodeName>, dea
 
     let mut requests = Vec::new();
     for node in nodes {
-        if node != base.id && !base.peer(node).state().is_absent() {
+        let peer = base.peer(node);
+        if node != base.id && !peer.state().is_absent() && !peer.is_storage_down() {
             requests.push(request(base, node, timeout));
         }
     }

@@ -28,6 +28,8 @@ use crate::{PROBE_VERSION, Rebalancer, capacity, propose, request_by_name};
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay before a voter that has failed a probe is probed again.
 const PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The interval at which members are asked whether they have saved a change.
+const SAVE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Rejection for CatalogError {
     fn may_mean_already_applied(&self) -> bool {
@@ -170,26 +172,47 @@ impl Rebalancer {
     pub(super) async fn send_to_members(&self, deadline: Instant) -> Result<Vec<NodeName>, ServeError> {
         let view = self.view();
         let layout = view.layout();
-        let deadline = deadline.min(Instant::now() + EXCHANGE_TIMEOUT);
-        let has_adopted = async |name: &NodeName| {
+        // Returns the layout version that a member has saved, if it responds.
+        let push = async |name: &NodeName| {
             let node = ClusterHash::node_id(name);
-            if node == self.id || !self.peer(node).is_connected() {
-                return node == self.id;
+            if node == self.id {
+                return Some(self.report().adopted);
             }
+            if !self.peer(node).is_connected() {
+                return None;
+            }
+            let deadline = deadline.min(Instant::now() + EXCHANGE_TIMEOUT);
             let pushed = timeout_at(deadline, self.push(node, EXCHANGE_TIMEOUT)).await;
-            matches!(pushed, Ok(Ok(report)) if report.adopted >= layout.version)
+            Some(pushed.ok()?.ok()?.adopted)
+        };
+        let has_majority_without = |missing: &[NodeName]| {
+            layout.voters().filter(|name| !missing.contains(name)).count() * 2 > layout.voters().count()
         };
 
         let members: Vec<&NodeName> = layout.members().into_keys().filter(|name| !layout.is_dead(name)).collect();
-        let adopted = join_all(members.iter().map(|name| has_adopted(name))).await;
-        let lagging = members.into_iter().zip(adopted).filter(|(_, adopted)| !adopted);
-        let lagging: Vec<NodeName> = lagging.map(|(name, _)| name.clone()).collect();
+        loop {
+            let versions = join_all(members.iter().map(|name| push(name))).await;
+            let mut silent = Vec::new();
+            let mut lagging = Vec::new();
+            for (name, version) in members.iter().copied().zip(versions) {
+                if version.is_none() {
+                    silent.push(name.clone());
+                }
+                if version.is_none_or(|version| version < layout.version) {
+                    lagging.push(name.clone());
+                }
+            }
+            if has_majority_without(&lagging) {
+                return Ok(lagging);
+            }
 
-        if layout.voters().filter(|name| !lagging.contains(name)).count() * 2 <= layout.voters().count() {
-            let text = "the change was agreed, but no majority of the members has adopted it yet; they will do so \
-                        as soon as they are reachable";
-            return Err(ServeError::Unavailable(text.into()));
+            // A member with a slow disk responds before it has saved the change.
+            if !has_majority_without(&silent) || deadline <= Instant::now() + SAVE_POLL_INTERVAL {
+                let text = "the change was agreed, but no majority of the members has adopted it yet; they will do so \
+                            as soon as they are reachable and their disks work";
+                return Err(ServeError::Unavailable(text.into()));
+            }
+            sleep(SAVE_POLL_INTERVAL).await;
         }
-        Ok(lagging)
     }
 }

@@ -30,6 +30,7 @@ use dynamomini_wire::layout::{LayoutReply, LayoutRequest};
 use dynamomini_wire::sync::TreeId;
 use futures_util::StreamExt;
 
+use crate::failed::is_storage_down;
 use crate::{Rebalancer, limits, poll_interval, request_by_name, wait_for_change};
 
 /// The delay after a failed fetch.
@@ -192,6 +193,15 @@ pub(super) struct GainedTree {
     keeps_history: bool,
 }
 
+impl GainedTree {
+    /// Returns the owners to ask. Those whose storage is down would only let requests time out, and are left out if
+    /// enough others remain.
+    fn sources(&self, is_storage_down: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
+        let working: Vec<NodeId> = self.owners.iter().copied().filter(|owner| !is_storage_down(*owner)).collect();
+        if working.len() >= self.sources_needed { working } else { self.owners.clone() }
+    }
+}
+
 /// Returns the number of trees that this node gains, or 0 outside the `Spreading` and `Copying` stages.
 pub(super) fn gained_count(base: &NodeHandles) -> usize {
     let view = base.view();
@@ -256,7 +266,8 @@ fn least_write_quorum(view: &ClusterView, copies: Copies, ring: &Ring) -> usize 
 /// Asks the current owners to enforce the layout, and returns those that did. From then on, those owners accept writes
 /// only from coordinators that also write to this node.
 async fn enforcing_owners(rebalancer: &Rebalancer, view: &ClusterView, gained: &[GainedTree]) -> BTreeSet<NodeId> {
-    let owners: BTreeSet<NodeId> = gained.iter().flat_map(|target| target.owners.iter().copied()).collect();
+    let sources = |target: &GainedTree| target.sources(|owner| is_storage_down(rebalancer, owner));
+    let owners: BTreeSet<NodeId> = gained.iter().flat_map(sources).collect();
     let mut ready = BTreeSet::new();
     for owner in owners {
         let name = view.name_of(owner);
@@ -315,7 +326,8 @@ async fn fetch(
 
     let copy_from = |owner: NodeId| sync_pair(&rebalancer.repairer, Purpose::Copy, (target.tree, owner));
     let mut sources = Vec::new();
-    for owner in target.owners.iter().filter(|owner| ready.contains(owner)) {
+    let candidates = target.sources(|owner| is_storage_down(rebalancer, owner));
+    for owner in candidates.iter().filter(|owner| ready.contains(owner)) {
         if is_cancelled() {
             return false;
         }
@@ -382,6 +394,17 @@ mod tests {
         placement.copies.insert(Namespace::default(), next);
         info.layout.next = Some(Next { since: 1, placement, stage: Stage::Copying, dead: BTreeSet::new() });
         ClusterView::new(info).unwrap()
+    }
+
+    #[test]
+    fn owner_whose_storage_is_down_is_asked_only_if_needed() {
+        let view = view(6, 3, 4);
+        let mut targets = view.members().keys().flat_map(|node| gained(*node, &view));
+        let target = targets.find(|target| target.owners.len() == 3).unwrap();
+        let owners = &target.owners;
+        assert_eq!(target.sources(|_| false), *owners);
+        assert_eq!(target.sources(|owner| owner == owners[0]), owners[1..]);
+        assert_eq!(target.sources(|_| true), *owners);
     }
 
     /// A write may be stored on any W of the current owners. After the copy, every read quorum of the next owners must

@@ -43,6 +43,9 @@ pub(super) async fn impose(
         outcome => outcome?,
     };
     let imposed = wanted.imposed_by(rebalancer.id);
+    // No vote records this decision, so only the layout file makes it durable.
+    let undecided = |error: ServeError| ProposeError::Undecided(error.to_string());
+    rebalancer.ownership.check_saved().map_err(undecided)?;
 
     tracing::warn!(
         change = change.describe(),
@@ -52,8 +55,8 @@ pub(super) async fn impose(
         "an administrator forced a layout change without a majority"
     );
 
-    let undecided = |error: ServeError| ProposeError::Undecided(error.to_string());
     announce(rebalancer, &current, &imposed.clone().into()).await.map_err(undecided)?;
+    rebalancer.ownership.check_saved().map_err(undecided)?;
     Ok(imposed)
 }
 

@@ -8,7 +8,7 @@ use dynamomini_repair::recovery::{MISSED_COPY, looks_intact};
 use crate::convert::FinalCheck;
 use crate::{
     JoinRole, Rebalancer, absent, cleanup, copy, discard, exchange, handover, join, lead, lost_catalog, out_of_date,
-    second_cluster,
+    second_cluster, unsaved,
 };
 
 /// Applies the restrictions that follow from the data directory. This must precede all requests and jobs that use records.
@@ -39,6 +39,7 @@ pub fn start(rebalancer: &Arc<Rebalancer>, joining: Option<JoinRole>, check_sibl
     rebalancer.env.job("handover", handover::run(rebalancer.clone()));
     rebalancer.env.job("catalog", exchange::spread(rebalancer.clone()));
     rebalancer.env.job("discard", discard::run(rebalancer.clone()));
+    rebalancer.env.job("save_layout", unsaved::run(rebalancer.clone()));
     rebalancer.env.job("absence", out_of_date::run(rebalancer.clone()));
     rebalancer.env.job("absence", absent::clear_missed_copy(rebalancer.clone()));
     if may_have_lost_catalog(rebalancer) {

@@ -1,6 +1,6 @@
 //! Drives an ownership change through its stages.
 //!
-//! The leader is the connected voter with the lowest node ID. It sends the layout to all members, collects their
+//! The leader is the connected voter with the lowest node ID, preferably one whose storage works. It sends the layout to all members, collects their
 //! reports, and asks the members to enforce the layout. Once nothing blocks the change, the leader proposes the next
 //! stage. Concurrent leaders are harmless, because every stage is decided by a vote.
 //!
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dynamomini_common::env::{pause, track};
-use dynamomini_membership::members::peers::Peers;
+use dynamomini_handles::NodeHandles;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::{NodeId, NodeName};
 use dynamomini_placement::layout;
@@ -22,9 +22,10 @@ use dynamomini_wire::error::ServeError;
 use dynamomini_wire::layout::LayoutRequest;
 use futures_util::future::join_all;
 use rand::RngExt;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::convert::FinalCheck;
+use crate::failed::{UnsavedMembers, is_storage_down};
 use crate::{Rebalancer, absent, copy, propose, request_by_name};
 
 /// The polling interval during a change.
@@ -106,6 +107,8 @@ struct Leader {
     enforce_after: Option<Instant>,
     /// The time since which some member that gains partitions has been down.
     absent_since: Option<Instant>,
+    /// Unlike the other fields, this one is kept from version to version.
+    unsaved: UnsavedMembers,
     is_complete: bool,
 }
 
@@ -117,23 +120,19 @@ impl Leader {
         if layout.version != self.version {
             let is_catalog_change = view.catalog().version == layout.version;
             let enforce_after = is_catalog_change.then(|| Instant::now() + CATALOG_GRACE_PERIOD);
-            *self = Self { version: layout.version, enforce_after, ..Self::default() };
+            let unsaved = std::mem::take(&mut self.unsaved);
+            *self = Self { version: layout.version, enforce_after, unsaved, ..Self::default() };
         }
 
         if self.is_complete || layout.version == 0 {
             return true;
         }
-        if leader_of(&rebalancer.peers, &view) != Some(rebalancer.id) {
+        if leader_of(rebalancer, &view) != Some(rebalancer.id) {
             return layout.next.is_none();
         }
 
         self.collect_reports(rebalancer, layout).await;
-        let down_members: Vec<NodeName> = view
-            .members()
-            .iter()
-            .filter(|(node, _)| rebalancer.peer(**node).state().is_absent())
-            .map(|(_, member)| member.name.clone())
-            .collect();
+        let down_members = self.down_members(rebalancer, &view);
         let gains = |name: &&NodeName| !copy::gained(ClusterHash::node_id(name), &view).is_empty();
         let gaining = down_members.iter().filter(gains).cloned().collect();
         let mut leader_view = LeaderView { reports: self.reports.clone(), failed: down_members, gaining };
@@ -159,6 +158,30 @@ impl Leader {
             }
         }
         self.is_complete
+    }
+
+    /// Returns the members that are down, and those that cannot take part because of their storage.
+    fn down_members(&mut self, base: &NodeHandles, view: &ClusterView) -> Vec<NodeName> {
+        let now = Instant::now();
+        self.unsaved.update(&self.reports, view.version(), now);
+        let mut absent = Vec::new();
+        let mut failed = Vec::new();
+        for (node, member) in view.members() {
+            let is_absent = base.peer(*node).state().is_absent();
+            if is_absent {
+                absent.push(member.name.clone());
+            }
+            if is_absent || is_storage_down(base, *node) || self.unsaved.is_overdue(&member.name, now) {
+                failed.push(member.name.clone());
+            }
+        }
+
+        // A change cannot do without a quorum. A connected member may still enforce the layout and supply its records.
+        let is_blocked = || {
+            let living: Vec<&NodeName> = failed.iter().filter(|name| !view.layout().is_dead(name)).collect();
+            view.layout().next.is_some() && forms_quorum(view, &living)
+        };
+        if failed.len() > absent.len() && is_blocked() { absent } else { failed }
     }
 
     /// Makes the change wait for the other next owners instead of the gaining members that are down, if that is safe.
@@ -210,7 +233,10 @@ impl Leader {
         let own_name = rebalancer.own_name();
         join_all(members.iter().map(async |name| {
             let outcome = if *name == own_name {
-                rebalancer.enforce(version).await.map(drop).map_err(|error| error.to_string())
+                match timeout(ENFORCE_TIMEOUT, rebalancer.enforce(version)).await {
+                    Ok(enforced) => enforced.map(drop).map_err(|error| error.to_string()),
+                    Err(_) => Err("timed out".to_owned()),
+                }
             } else {
                 let response =
                     request_by_name(rebalancer, name, LayoutRequest::Enforce(version), ENFORCE_TIMEOUT).await;
@@ -268,10 +294,10 @@ async fn advance(rebalancer: &Arc<Rebalancer>, from: &Layout, next: Layout) {
     }
 }
 
-/// Returns the leader: the connected voter with the lowest node ID.
-fn leader_of(peers: &Peers, view: &ClusterView) -> Option<NodeId> {
+/// Returns the leader: the connected voter with the lowest node ID. Voters whose storage is down come last.
+fn leader_of(base: &NodeHandles, view: &ClusterView) -> Option<NodeId> {
     let voters = view.layout().voters().map(ClusterHash::node_id);
-    voters.filter(|node| peers.snapshot(*node).is_connected()).min()
+    voters.filter(|node| base.peer(*node).is_connected()).min_by_key(|node| (is_storage_down(base, *node), *node))
 }
 
 /// Checks whether the `down` members form a read or write quorum among the previous owners of some partition.

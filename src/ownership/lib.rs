@@ -4,9 +4,10 @@
 //! A change takes this path:
 //!
 //! 1. `serve` receives the request, or `join` creates one for this node. `capacity` measures whether the data fits.
-//! 2. `propose` has the voters agree on the new layout, and each node switches to it in `adopt`.
+//! 2. `propose` has the voters agree on the new layout, and each node switches to it in `adopt`. `unsaved` covers
+//!    a node whose disk does not store it.
 //! 3. `lead` drives the change through its stages, while `copy` fetches data on the next owners. `absent` lets the
-//!    change continue without a next owner that is down.
+//!    change continue without a next owner that is down, as defined by `failed`.
 //! 4. `cleanup` deletes the data from the previous owners. `handover` decides whether a former member may pass it on.
 //!
 //! A change of the catalog starts in `catalog` and takes the same path through `propose` and `adopt`. `exchange`
@@ -25,6 +26,7 @@ pub mod convert;
 mod copy;
 pub mod discard;
 mod exchange;
+mod failed;
 mod handover;
 mod impose;
 mod jobs;
@@ -42,6 +44,7 @@ mod serve;
 mod state_file;
 mod task_file;
 pub mod tasks;
+mod unsaved;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -52,6 +55,7 @@ use std::time::Duration;
 
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
+use dynamomini_common::disk_wait::DiskWait;
 use dynamomini_common::log_limiter::LogLimiter;
 use dynamomini_handles::NodeHandles;
 use dynamomini_membership::members::gossip::ownership_phase;
@@ -78,6 +82,7 @@ use crate::progress::ProgressTracker;
 use crate::second_cluster::Founded;
 use crate::state_file::{Files, SavedLayout, SavedVote, save};
 use crate::task_file::Tasks;
+use crate::unsaved::Unsaved;
 
 /// After losing its vote file, a node abstains for this long. Any ballot in which it may have voted is assumed to be
 /// decided or abandoned by then.
@@ -94,6 +99,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The shared state of the jobs that move data to new owners.
+#[derive(Clone)]
 pub struct Rebalancer {
     /// Provides the anti-entropy exchanges that transfer the records.
     pub repairer: Arc<Repairer>,
@@ -111,10 +117,12 @@ impl Deref for Rebalancer {
 impl Rebalancer {
     /// Returns this node's progress.
     pub(crate) fn report(&self) -> Report {
+        let version = self.view().version();
         let state = self.ownership.state();
+        let adopted = state.unsaved.map_or(version, |unsaved| unsaved.saved_version);
         // The store may have lost the copied data if its epoch has changed.
         let copied = if state.copied_in == Some(self.replica.epoch()) { state.copied } else { 0 };
-        Report { adopted: self.view().version(), confirmed: state.enforced, copied }
+        Report { adopted, confirmed: state.enforced, copied }
     }
 
     /// Returns the layout, this node's progress, and the known reasons why the current change cannot advance.
@@ -152,6 +160,7 @@ impl Rebalancer {
                 format!("is still on layout version {current} and has not received version {version} yet").into(),
             ));
         }
+        self.ownership.check_saved()?;
 
         {
             let mut state = self.ownership.state();
@@ -169,9 +178,8 @@ impl Rebalancer {
     /// saved progress is valid only while the store's epoch is `epoch`.
     async fn record_copied(&self, copied: u64, epoch: Epoch) -> Result<(), ServeError> {
         let copied_in = Some(epoch);
-        let guard = self.ownership.write_lock.clone().lock_owned().await;
+        let (guard, view) = self.lock_saved().await?;
         let was_member = self.ownership.state().was_member;
-        let view = self.view();
         let saved = SavedLayout {
             layout: view.layout().clone(),
             was_member,
@@ -202,8 +210,8 @@ impl Rebalancer {
             }
         }
 
-        let guard = self.ownership.write_lock.clone().lock_owned().await;
-        let view = self.view();
+        // A vote on the next version replaces the vote on the current one, which only the saved layout makes obsolete.
+        let (guard, view) = self.lock_saved().await?;
         let mut vote = {
             let state = self.ownership.state();
             if state.abstains_until.is_some_and(|until| Instant::now() < until) {
@@ -285,8 +293,12 @@ pub struct Ownership {
     was_informed: bool,
     /// Serializes writes of the vote and layout files, so that they reach the disk in order.
     write_lock: Arc<tokio::sync::Mutex<()>>,
-    /// Rate-limits the warnings about failures to save a layout. The failures repeat because peers keep sending the
-    /// layout.
+    /// Held while the view is replaced. Its holder waits for the disk only through `disk`.
+    adopting: tokio::sync::Mutex<()>,
+    disk: DiskWait,
+    /// Notified when the view has got ahead of the layout file.
+    save_needed: Notify,
+    /// Rate-limits the warnings about failures to save a layout.
     save_failures: LogLimiter,
     /// Held while a newer layout is fetched on behalf of a request.
     learning: tokio::sync::Mutex<()>,
@@ -307,6 +319,8 @@ pub struct Ownership {
 #[derive(Debug, Default)]
 struct OwnershipState {
     vote: SavedVote,
+    /// Set while the view is ahead of the layout file.
+    unsaved: Option<Unsaved>,
     /// Requests from coordinators with an earlier layout version are rejected.
     min_version: u64,
     enforced: u64,
@@ -381,6 +395,9 @@ impl Ownership {
             files,
             was_informed,
             write_lock: Arc::default(),
+            adopting: tokio::sync::Mutex::default(),
+            disk: DiskWait::default(),
+            save_needed: Notify::new(),
             save_failures: LogLimiter::new(1, SAVE_WARNING_INTERVAL),
             learning: tokio::sync::Mutex::default(),
             copying: ProgressTracker::default(),
@@ -438,6 +455,10 @@ impl OwnershipChanges for Ownership {
 
     fn has_cleaned_up(&self, version: u64) -> bool {
         self.state().cleaned_up == version
+    }
+
+    fn is_layout_saved(&self) -> bool {
+        self.state().unsaved.is_none()
     }
 
     fn is_former_member(&self) -> bool {

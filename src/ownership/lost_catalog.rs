@@ -38,8 +38,10 @@ pub(super) async fn recover(rebalancer: Arc<Rebalancer>) {
     }
 
     loop {
-        let guard = rebalancer.ownership.write_lock.clone().lock_owned().await;
-        let saved = save(&rebalancer.ownership.files.informed, &true, guard, &rebalancer.env).await.map(drop);
+        let saved = match rebalancer.lock_saved().await {
+            Ok((guard, _)) => save(&rebalancer.ownership.files.informed, &true, guard, &rebalancer.env).await.map(drop),
+            Err(error) => Err(error),
+        };
         track("record that this node has the catalog", "", &saved);
         if saved.is_ok() {
             return;
@@ -83,7 +85,8 @@ async fn fetch_catalog(rebalancer: &Rebalancer) {
     }
 }
 
-/// Adopts a member's catalog. Returns whether that member has not lost its own, or `None` if a request has failed.
+/// Adopts a member's catalog. Returns whether that member has not lost its own, or `None` if a request or the
+/// disk has failed.
 async fn pull_from(rebalancer: &Rebalancer, member: NodeId) -> Option<bool> {
     let pulled = match rebalancer.peers.has_catalog(member, EXCHANGE_TIMEOUT).await {
         Ok(has_catalog) => rebalancer.pull(member).await.map(|_| has_catalog),
@@ -92,5 +95,6 @@ async fn pull_from(rebalancer: &Rebalancer, member: NodeId) -> Option<bool> {
     if let Err(error) = &pulled {
         tracing::debug!(%member, %error, "failed to fetch a member's catalog; will retry");
     }
-    pulled.ok()
+    // A store that has caught up counts as evidence that the catalog was saved.
+    pulled.ok().filter(|_| rebalancer.ownership.check_saved().is_ok())
 }

@@ -140,6 +140,8 @@ async fn step_of_return(
         *progress = ReturnSteps { stopped_in: Some(rebalancer.replica.epoch()), discarded_under: None };
     }
 
+    rebalancer.ownership.check_saved().map_err(|error| error.to_string())?;
+
     // If this node was absent again in the meantime, the catalog has another entry, and the comparison is void.
     let is_current = |view: &ClusterView| view.catalog().out_of_date == Some(entry);
     if !entry.is_returning {

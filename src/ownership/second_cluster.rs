@@ -93,14 +93,14 @@ impl Rebalancer {
     }
 
     /// Fails if this node has records of its own cluster. Merging them could replace newer data of the earlier cluster.
-    pub(super) async fn check_second_cluster(&self, guard: WriteGuard) -> Result<WriteGuard, ServeError> {
+    pub(super) async fn check_second_cluster(&self) -> Result<(), ServeError> {
         if !self.has_founded_second_cluster() {
             if !all_trees_built(&self.repairer) {
                 return Err(ServeError::Unavailable("is still reading its store".into()));
             }
             let view = self.view();
             if !may_hold_records(self, &view) && view.catalog().version == 0 {
-                return Ok(guard);
+                return Ok(());
             }
 
             coverage::reached(Branch::SecondClusterFound);
@@ -111,8 +111,15 @@ impl Rebalancer {
                  cluster has not seen; it serves no clients; to rejoin, stop the node, empty its storage, set \
                  cluster.founding_token to a file that does not exist, and start it"
             );
-            let saved = save(&self.ownership.files.founder, &Founded::SecondCluster, guard, &self.env).await;
-            track("record the founding of a second cluster", "", &saved.map(drop));
+            let ownership = self.ownership.clone();
+            let env = self.env.clone();
+            let saving = async move {
+                let guard = ownership.write_lock.clone().lock_owned().await;
+                let saved = save(&ownership.files.founder, &Founded::SecondCluster, guard, &env).await;
+                saved.map(drop).map_err(|error| error.to_string())
+            };
+            let saved = self.ownership.disk.run(&self.env, "ownership/save", saving).await;
+            track("record the founding of a second cluster", "", &saved.unwrap_or_else(|error| Err(error.to_string())));
         }
         Err(ServeError::Unavailable("has founded a second cluster; stop it and empty its storage".into()))
     }

@@ -5,6 +5,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use dynamomini_common::env::Env;
 use dynamomini_common::state_file::StateFile;
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::types::NodeName;
@@ -56,10 +57,10 @@ impl Tasks {
         self.saved().ended.iter().cloned().collect()
     }
 
-    async fn write(&self, base: &NodeHandles) -> Result<(), ServeError> {
+    pub(super) async fn write(&self, env: &Env) -> Result<(), ServeError> {
         let guard = self.write_lock.clone().lock_owned().await;
         let saved = self.saved().clone();
-        save(&self.file, &saved, guard, &base.env).await.map(drop)
+        save(&self.file, &saved, guard, env).await.map(drop)
     }
 
     /// Pauses or resumes a task. The change is durable when this returns.
@@ -87,22 +88,16 @@ impl Tasks {
         Ok(())
     }
 
-    /// Adds tasks to the history of finished tasks.
-    pub(super) async fn end(&self, base: &NodeHandles, tasks: Vec<Task>) {
-        {
-            let mut saved = self.saved();
-            for task in tasks {
-                saved.paused.remove(&task.id);
-                saved.ended.retain(|ended| ended.id != task.id);
-                saved.ended.push_back(task);
-            }
-            let excess = saved.ended.len().saturating_sub(limits::FINISHED_TASKS_MAX);
-            saved.ended.drain(..excess);
+    /// Adds tasks to the history of finished tasks in memory.
+    pub(super) fn end(&self, tasks: Vec<Task>) {
+        let mut saved = self.saved();
+        for task in tasks {
+            saved.paused.remove(&task.id);
+            saved.ended.retain(|ended| ended.id != task.id);
+            saved.ended.push_back(task);
         }
-
-        if let Err(error) = self.write(base).await {
-            tracing::warn!(%error, "failed to save the list of finished tasks");
-        }
+        let excess = saved.ended.len().saturating_sub(limits::FINISHED_TASKS_MAX);
+        saved.ended.drain(..excess);
     }
 
     /// Returns whether this node's copy task for the current change is paused.

@@ -200,7 +200,19 @@ pub(super) async fn cleanup_ended(rebalancer: &Rebalancer) {
     let blank = task(rebalancer, cleanup_id(progress.since, &name), TaskKind::Shed, progress.since);
     let task =
         Task { what, state: TaskState::Done, ended_ms: rebalancer.env.wall_ms(), ..with_progress(blank, progress) };
-    rebalancer.ownership.tasks.end(rebalancer, vec![task]).await;
+    record_ended(rebalancer, vec![task]).await;
+}
+
+/// Adds tasks to the history of finished tasks, and saves it.
+pub(super) async fn record_ended(rebalancer: &Rebalancer, tasks: Vec<Task>) {
+    rebalancer.ownership.tasks.end(tasks);
+    let ownership = rebalancer.ownership.clone();
+    let env = rebalancer.env.clone();
+    let saving = async move { ownership.tasks.write(&env).await.map_err(|error| error.to_string()) };
+    let saved = rebalancer.ownership.disk.run(&rebalancer.env, "ownership/tasks", saving).await;
+    if let Err(error) = saved.unwrap_or_else(|error| Err(error.to_string())) {
+        tracing::warn!(error, "failed to save the list of finished tasks");
+    }
 }
 
 /// Pauses or resumes one of this node's tasks. Returns whether the task exists.

@@ -47,6 +47,9 @@ pub trait OwnershipChanges: Send + Sync {
     /// Returns whether this node has deleted all data that it no longer owns under this layout version.
     fn has_cleaned_up(&self, version: u64) -> bool;
 
+    /// Returns whether this node would still have its layout and catalog after a restart.
+    fn is_layout_saved(&self) -> bool;
+
     /// Returns whether this node has been removed from a cluster that collects garbage.
     fn is_former_member(&self) -> bool;
 

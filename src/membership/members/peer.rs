@@ -236,6 +236,12 @@ impl PeerSnapshot {
         self.is_connected() && self.storage() == StorageHealth::ReadOnly
     }
 
+    /// Returns whether the member itself has reported that its storage is down. Tasks that can do without a member that
+    /// is down do not wait for such a member either.
+    pub fn is_storage_down(&self) -> bool {
+        self.health.is_some_and(|health| health.storage == StorageHealth::Down)
+    }
+
     /// Returns the member's storage health, which is assumed to be `Ok` if unknown.
     pub fn storage(&self) -> StorageHealth {
         if self.is_out_of_date {

@@ -16,7 +16,7 @@ use dynamomini_storage::{MemoryPressure, MemoryReport};
 use dynamomini_transport::trust::ExpiringPeer;
 use dynamomini_transport::{ChainLink, Identity, TlsMaterial};
 use dynamomini_wire::examine::{
-    AlertKind, CertificateExpiry, FailingJob, NodeDetails, NodeLoad, OpenFiles, QuotaUsage, StorageAlert,
+    AlertKind, CertificateExpiry, DiskSpace, FailingJob, NodeDetails, NodeLoad, OpenFiles, QuotaUsage, StorageAlert,
 };
 use dynamomini_wire::relay::SiteLag;
 use tokio::time::{Instant, timeout};
@@ -31,6 +31,7 @@ const REDIS_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) async fn details(core: &Core) -> NodeDetails {
     let storage_alerts = storage_alerts(core).await;
+    let disk = disk_space(core).await;
     let restores = core.atomic.unfinished_restores().await;
     let view = core.view();
     let mut site_rtts_us: BTreeMap<Site, u64> = BTreeMap::new();
@@ -46,7 +47,7 @@ pub(super) async fn details(core: &Core) -> NodeDetails {
         wall_ms: core.env.host_ms(),
         corrupt_records: core.activity.corrupt_records(&core.meters),
         storage_alerts,
-        disk: core.process.host.disk(),
+        disk,
         files: core.process.host.usage().map(|usage| OpenFiles { open: usage.open_files, limit: usage.open_files_max }),
         settings: settings(core),
         certificates: certificates(&core.peers.endpoint().chain(), core.env.host_ms()),
@@ -68,6 +69,17 @@ pub(super) async fn details(core: &Core) -> NodeDetails {
         crl_problems: crl_problems(&core.peers.endpoint().trust().material(), core.env.host_ms()),
         site_rtts_us: site_rtts_us.into_iter().collect(),
     }
+}
+
+/// Measures the disk that holds the data directory. A network file system that hangs blocks even this call.
+async fn disk_space(core: &Core) -> Option<DiskSpace> {
+    let host = core.process.host.clone();
+    let env = core.env.clone();
+    let measuring = async move { env.blocking(move || host.disk()).await.flatten() };
+    core.disk.run(&core.env, "report/disk", measuring).await.unwrap_or_else(|error| {
+        tracing::debug!(%error, "failed to read the disk size");
+        None
+    })
 }
 
 /// Returns the namespaces that reject new data because of their quotas, or that soon will.

@@ -103,6 +103,9 @@ fn check_ready(repairer: &Repairer, view: &ClusterView, digest: u64) -> Result<(
     if round_digest(view) != digest || view.layout().next.is_some() {
         return Err("the membership or the ownership is changing");
     }
+    if !repairer.ownership.is_layout_saved() {
+        return Err("the node has not saved its layout");
+    }
     if !repairer.replica.is_caught_up() {
         return Err("the node has not caught up");
     }

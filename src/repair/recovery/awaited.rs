@@ -153,15 +153,13 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         let mut saved_obstacle = None;
         let mut has_logged_loss = false;
         while is_recovering(gate) {
-            let abandoned = access(repairer, dynamomini_storage::awaited::read_abandoned).await.unwrap_or_default();
-            for name in abandoned {
-                if repairer.recovery.abandoned.lock().insert(ClusterHash::node_id(&name)) {
-                    tracing::warn!(member = %name, "an operator accepted the loss; no longer waiting for the member");
-                }
-            }
-
+            let has_read = read_decision(repairer).await;
             // The pause also gives the members that are up time to connect.
             pause(limits::POLL_INTERVAL).await;
+            if !has_read {
+                // On a slow disk, the write of the previous pass may have been in the way.
+                read_decision(repairer).await;
+            }
             send_served_trees(repairer);
             let obstacle = obstacle(repairer);
             if saved_obstacle != Some(obstacle) {
@@ -207,6 +205,17 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     }
 }
 
+/// Stops waiting for the members that an operator has abandoned. Returns whether the file was read.
+async fn read_decision(repairer: &Repairer) -> bool {
+    let Some(abandoned) = access(repairer, dynamomini_storage::awaited::read_abandoned).await else { return false };
+    for name in abandoned {
+        if repairer.recovery.abandoned.lock().insert(ClusterHash::node_id(&name)) {
+            tracing::warn!(member = %name, "an operator accepted the loss; no longer waiting for the member");
+        }
+    }
+    true
+}
+
 /// Tells the connected members which trees this node already serves.
 fn send_served_trees(base: &NodeHandles) {
     let trees = base.replica.gate().complete_trees();
@@ -241,7 +250,10 @@ async fn access<T: Send + 'static>(
     work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
 ) -> Option<T> {
     let data_dir = repairer.recovery.data_dir.clone()?;
-    let result = repairer.env.blocking(move || work(&data_dir)).await?;
+    let env = repairer.env.clone();
+    let accessing = async move { env.blocking(move || work(&data_dir)).await };
+    let result = repairer.recovery.disk.run(&repairer.env, "recovery/files", accessing).await;
+    let result = result.unwrap_or_else(|error| Some(Err(io::Error::other(error))))?;
     if let Err(error) = &result
         && let Some(suppressed) = repairer.recovery.file_errors.may_log()
     {

@@ -416,7 +416,7 @@ fn is_needed(repairer: &Repairer, owner: NodeId, began: Instant) -> bool {
             && !peer.is_distant(repairer.replica_timeout)
             && !may_be_stalled(repairer, owner);
     }
-    peer.is_connected() || !awaited::is_given_up(repairer, owner)
+    peer.is_connected() && !peer.is_storage_down() || !awaited::is_given_up(repairer, owner)
 }
 
 /// Checks whether an owner is catching up and may itself be waiting for a member that is down, in which case it offers

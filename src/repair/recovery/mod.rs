@@ -41,6 +41,7 @@ use std::time::Duration;
 pub use awaited::{is_given_up, not_ready_reason, store_served_trees};
 pub(crate) use checkpoints::{is_collection_postponed, store_checkpoints, write_checkpoint};
 pub use checkpoints::{looks_intact, mark_absent, postpone_collection, send_final_checkpoint, serve_checkpoint};
+use dynamomini_common::disk_wait::DiskWait;
 use dynamomini_common::log_limiter::LogLimiter;
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::types::NodeId;
@@ -93,6 +94,7 @@ pub(crate) struct Recovery {
     has_lost_store: AtomicBool,
     /// The directory of the files that list the awaited and the abandoned members.
     data_dir: Option<PathBuf>,
+    disk: DiskWait,
     /// Rate-limits the warnings about those files.
     file_errors: LogLimiter,
     /// The progress of catching up, from the end of its first pass.
@@ -123,6 +125,7 @@ impl Recovery {
             abandoned: Mutex::default(),
             has_lost_store: AtomicBool::new(false),
             data_dir,
+            disk: DiskWait::default(),
             file_errors: LogLimiter::new(1, FILE_WARNING_INTERVAL),
             progress: Mutex::default(),
             steps: steps::Steps::default(),

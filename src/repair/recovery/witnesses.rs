@@ -121,7 +121,10 @@ pub(super) fn dispensable_owners(repairer: &Repairer, owned: &[TreeId]) -> Vec<N
     };
 
     let mut dispensable: Vec<NodeId> = repairer.view().others().collect();
-    dispensable.retain(|member| !repairer.peer(*member).is_connected());
+    dispensable.retain(|member| {
+        let peer = repairer.peer(*member);
+        !peer.is_connected() || peer.is_storage_down()
+    });
     for tree in owned {
         let owners = co_owners(repairer, *tree);
         let is_source =

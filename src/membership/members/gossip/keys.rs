@@ -6,6 +6,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use dynamomini_common::disk_wait::DiskWait;
 use dynamomini_common::env::Env;
 use dynamomini_common::state_file::StateFile;
 use dynamomini_wire::gossip::KeyStatus;
@@ -20,7 +21,8 @@ pub(crate) struct KeyringStore {
     state: Mutex<KeyringState>,
     file: StateFile,
     /// Held while the file is written, so that an older keyring never replaces a newer one.
-    saving: tokio::sync::Mutex<()>,
+    saving: Arc<tokio::sync::Mutex<()>>,
+    disk: DiskWait,
 }
 
 #[derive(Debug)]
@@ -56,7 +58,8 @@ impl KeyringStore {
         Ok(Self {
             state: Mutex::new(KeyringState { keys, digest, saved_digest: digest }),
             file,
-            saving: tokio::sync::Mutex::default(),
+            saving: Arc::default(),
+            disk: DiskWait::default(),
         })
     }
 
@@ -126,9 +129,25 @@ impl KeyringStore {
         self.change(|ring| ring.add(Key::new(bytes), env.wall_ms())).map(|(id, _)| id)
     }
 
-    /// Saves the keyring if it has changed since the last successful save.
+    /// Saves the keyring if it has changed since the last successful save. Does not wait for a disk that hangs.
     pub(crate) async fn save(self: &Arc<Self>, env: &Env) {
-        let _guard = self.saving.lock().await;
+        let is_saved = {
+            let state = self.lock();
+            state.saved_digest == state.digest
+        };
+        if is_saved {
+            return;
+        }
+
+        let keys = self.clone();
+        let scope = env.clone();
+        if let Err(error) = self.disk.run(env, "gossip/keys", async move { keys.write(&scope).await }).await {
+            tracing::debug!(%error, "failed to save the gossip keyring; will retry");
+        }
+    }
+
+    async fn write(&self, env: &Env) {
+        let guard = self.saving.clone().lock_owned().await;
         let (keys, digest) = {
             let state = self.lock();
             if state.saved_digest == state.digest {
@@ -137,8 +156,8 @@ impl KeyringStore {
             (state.keys.clone(), state.digest)
         };
 
-        match self.file.save_value(&keys, (), env).await {
-            Ok(()) => self.lock().saved_digest = digest,
+        match self.file.save_value(&keys, guard, env).await {
+            Ok(_guard) => self.lock().saved_digest = digest,
             Err(error) => {
                 tracing::warn!(file = %self.file.path().display(), %error, "failed to save the gossip keyring; will retry");
             }
@@ -177,7 +196,7 @@ mod tests {
         let (first, second) = (keys.generate(&env).unwrap(), keys.generate(&env).unwrap());
         keys.change(|ring| ring.use_key(second)).unwrap();
         keys.change(|ring| ring.remove(first)).unwrap();
-        keys.save(&env).await;
+        keys.write(&env).await;
         let reopened = KeyringStore::open(Some(dir.path())).unwrap();
         assert_eq!((reopened.ring(), reopened.digest()), (keys.ring(), keys.digest()));
         assert_eq!(reopened.ring().preferred(), Some(second));
@@ -194,7 +213,7 @@ mod tests {
         keys.generate(&env).unwrap();
         assert!(keys.set_epoch(1) && keys.ring().is_empty());
         let new = keys.generate(&env).unwrap();
-        keys.save(&env).await;
+        keys.write(&env).await;
         let reopened = KeyringStore::open(Some(dir.path())).unwrap();
         assert!(!reopened.set_epoch(1));
         assert_eq!(reopened.ring().preferred(), Some(new));
@@ -207,11 +226,27 @@ mod tests {
         let keys = Arc::new(KeyringStore::open(Some(dir.path())).unwrap());
         let saves = (0..20).map(|_| {
             keys.generate(&env).unwrap();
-            keys.save(&env)
+            keys.write(&env)
         });
         futures_util::future::join_all(saves).await;
         assert_eq!(KeyringStore::open(Some(dir.path())).unwrap().digest(), keys.digest());
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "a temporary file was left behind");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn save_does_not_wait_for_a_hung_write() {
+        let env = Env::real();
+        let keys = Arc::new(KeyringStore::open(None).unwrap());
+        keys.generate(&env).unwrap();
+        let hung_write = keys.saving.lock().await;
+        keys.save(&env).await;
+        let digest = keys.digest();
+        assert_ne!(keys.lock().saved_digest, digest);
+
+        drop(hung_write);
+        // The lock is fair, so the save that has been waiting comes first.
+        drop(keys.saving.lock().await);
+        assert_eq!(keys.lock().saved_digest, digest);
     }
 
     #[test]
