@@ -58,6 +58,9 @@ impl Rebalancer {
                     tracing::warn!(version = layout.version, %error, suppressed, "failed to save the layout; will retry");
                 }
                 self.record_membership(&previous_view, &layout);
+                if has_missed_copy {
+                    self.replica.ignore_frontiers();
+                }
                 // A catalog can arrive after the layout that has its version.
                 let before_catalog = if is_new_catalog { catalog.version - 1 } else { u64::MAX };
                 let saved_version = previous_view.version().min(before_catalog);

@@ -13,6 +13,7 @@
 
 use std::collections::BTreeMap;
 use std::iter::successors;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use dynamomini_model::record;
@@ -29,6 +30,11 @@ use crate::locator::Owners;
 use crate::{Replica, limits};
 
 impl Replica {
+    /// Reports no version as collected until [`Self::delete_frontiers`] has succeeded.
+    pub fn ignore_frontiers(&self) {
+        self.has_stale_frontiers.store(true, Ordering::Release);
+    }
+
     /// Reports which of the requested versions were collected. This node must own the tree in `view`.
     pub async fn dropped(&self, view: &ClusterView, request: DroppedRequest) -> Result<DroppedReply, ServeError> {
         let DroppedRequest { partition, copies, keys } = request;
@@ -46,7 +52,7 @@ impl Replica {
 
         // If this store has lost records, respond with an empty result instead of an error. An error would block the
         // caller from catching up, and this node's own repair may be waiting for the caller.
-        if self.has_lost_records() {
+        if self.has_lost_records() || self.has_stale_frontiers.load(Ordering::Acquire) {
             return Ok(DroppedReply { frontier: Stamp::default(), dropped: vec![Vec::new(); keys.len()] });
         }
 

@@ -63,7 +63,7 @@ mod write_queues;
 mod writes;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -129,6 +129,8 @@ pub struct Replica {
     journal: Arc<Journal>,
     size: Arc<SizeCache>,
     self_test_result: Arc<self_test::SelfTestResult>,
+    /// Set from [`Self::ignore_frontiers`] until the frontiers have been deleted.
+    has_stale_frontiers: Arc<AtomicBool>,
     dedup: SharedDedupTable,
     acceptor: Arc<Acceptor>,
     hint_budget: Arc<HintBudget>,
@@ -220,6 +222,7 @@ impl Replica {
             journal,
             size: Arc::default(),
             self_test_result: Arc::default(),
+            has_stale_frontiers: Arc::default(),
             dedup,
             acceptor,
             hint_budget,

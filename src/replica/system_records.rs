@@ -1,6 +1,7 @@
 //! Reads and writes a node's system records. [`system`](super::system) defines their keys and encoding.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use dynamomini_common::limits;
@@ -102,7 +103,9 @@ impl Replica {
                     self.engine.write(epoch, page.into_iter().map(delete).collect()).await?;
                 }
             }
-            self.engine.flush().await
+            self.engine.flush().await?;
+            self.has_stale_frontiers.store(false, Ordering::Release);
+            Ok(())
         })
     }
 

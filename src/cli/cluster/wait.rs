@@ -8,6 +8,7 @@ use anyhow::bail;
 use dynamomini_client::Client;
 use dynamomini_common::env::millis;
 use dynamomini_common::meter::quantity::span;
+use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::NodeName;
 use dynamomini_placement::layout::{Change, ChangeError, Layout, Obstacle};
 use dynamomini_wire::layout::LayoutReport;
@@ -104,9 +105,33 @@ pub(super) async fn survey_layout(client: &Client) -> anyhow::Result<LayoutSurve
         obstacles.extend(sources.iter().cloned());
         absences.extend(sources);
     }
+    // A change finishes without a member that cannot save the layout, or whose storage is down.
+    let mut unconfirmed: Vec<&NodeName> = Vec::new();
+    for (name, result) in &results {
+        if let Ok(status) = result
+            && status.report.confirmed < layout.version
+            && status.report.adopted >= status.layout.version
+        {
+            unconfirmed.push(name);
+        }
+    }
     // The cached view proves nothing if no member has responded.
-    let confirmed = responses().next().is_some() && responses().all(|status| status.report.confirmed >= layout.version);
+    let confirmed = responses().any(|status| status.report.confirmed >= layout.version)
+        && (unconfirmed.is_empty() || is_storage_down(client, &unconfirmed).await);
     Ok(LayoutSurvey { confirmed, obstacles: obstacles.into_iter().collect(), absences, layout, responses: results })
+}
+
+/// Checks whether gossip reports the storage of all these members as down.
+async fn is_storage_down(client: &Client, names: &[&NodeName]) -> bool {
+    match client.members().await {
+        Ok(report) => names.iter().all(|name| {
+            report.members.iter().any(|member| member.name == **name && member.storage == StorageHealth::Down.as_str())
+        }),
+        Err(error) => {
+            tracing::debug!(%error, "failed to list the members");
+            false
+        }
+    }
 }
 
 /// Describes the members that the copies wait for. Only the nodes that copy know them.
