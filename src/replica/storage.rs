@@ -9,7 +9,7 @@ use dynamomini_model::record;
 use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::Epoch;
 use dynamomini_model::version::Context;
-use dynamomini_storage::{Health, MemoryReport, StorageKey, StoreError, StoreSize};
+use dynamomini_storage::{Health, LossCause, MemoryReport, StorageKey, StoreError, StoreSize};
 use dynamomini_wire::sync::TreeId;
 
 use crate::trees::Trees;
@@ -93,6 +93,11 @@ impl Replica {
     /// Returns whether the store has lost records, and the loss has been neither repaired nor accepted by an operator.
     pub fn has_lost_records(&self) -> bool {
         self.engine.has_lost_records()
+    }
+
+    /// Returns the cause of the lost records, if this process has found them.
+    pub fn loss_cause(&self) -> Option<LossCause> {
+        self.engine.loss_cause()
     }
 
     /// Marks the store as repaired, once every partition has been repaired from another replica.

@@ -48,7 +48,7 @@ pub use config::{Durability, RedisConfig, RedisSecrets, RedisTls, RedisTlsIdenti
 use dynamomini_common::env::Env;
 use dynamomini_model::capacity::ResourceUsage;
 use dynamomini_model::types::{Bucket, ClusterName, Epoch, NodeName, Partitions};
-pub use embedded::loss::{accept_loss, has_lost_records};
+pub use embedded::loss::{LossCause, accept_loss, has_lost_records};
 pub use embedded::{Embedded, EmbeddedOptions, check_embedded_store};
 pub use epoch::EpochLineage;
 pub use error::{OpenError, StoreError, Warning};
@@ -383,6 +383,11 @@ impl Engine {
     /// This stays true across restarts, until [`Engine::mark_repaired`] or [`accept_loss`].
     pub fn has_lost_records(&self) -> bool {
         matches!(self, Self::Embedded(engine) if engine.has_lost_records())
+    }
+
+    /// Returns the cause of the lost records, if they were found when the store was opened this time.
+    pub fn loss_cause(&self) -> Option<LossCause> {
+        if let Self::Embedded(engine) = self { engine.loss_cause() } else { None }
     }
 
     /// Makes all writes durable, and then records that the lost records have been repaired.

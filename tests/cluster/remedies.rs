@@ -208,6 +208,25 @@ async fn node_with_deleted_files_is_restarted() {
     assert!(cluster.pinned(2).await.get("key").await.unwrap().exists());
     cluster.launch(0);
     wait_until_healthy(&cluster).await;
+
+    // A cleanup job deletes only the log files. The next start then finds a loss, which is not the fault of the disk.
+    for entry in std::fs::read_dir(PathBuf::from(cluster.field(2, "dir")).join("data/store/log")).unwrap() {
+        let path = entry.unwrap().path();
+        if path.extension().is_some_and(|extension| extension == "log") {
+            std::fs::remove_file(path).unwrap();
+        }
+    }
+    wait_for(&cluster, "storage_fails", "restart the node").await;
+    cluster.stop(2).await;
+    cluster.launch(2);
+    eventually("doctor finds no problem", async || {
+        let findings = Value::from(doctor(&cluster).await);
+        let text = findings.to_string();
+        assert!(!text.contains("corrupt") && !text.contains("replace the disk"), "{text}");
+        findings == Value::Array(Vec::new())
+    })
+    .await;
+    assert!(cluster.pinned(2).await.get("key").await.unwrap().exists());
 }
 
 #[tokio::test]

@@ -12,7 +12,7 @@ use dynamomini_model::capacity::{Resource, ResourceUsage};
 use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::{NodeId, Site};
 use dynamomini_repair::{gc, sync};
-use dynamomini_storage::{MemoryPressure, MemoryReport};
+use dynamomini_storage::{LossCause, MemoryPressure, MemoryReport};
 use dynamomini_transport::trust::ExpiringPeer;
 use dynamomini_transport::{ChainLink, Identity, TlsMaterial};
 use dynamomini_wire::examine::{
@@ -193,13 +193,22 @@ fn replica_alerts(core: &Core) -> Vec<StorageAlert> {
         alerts.push(StorageAlert::new(AlertKind::RecurringErrors, error, remedy));
     }
     if core.replica.has_lost_records() {
-        let evidence = "part of its log is corrupt or missing, so any of its values may be stale";
+        let (cause, advice) = match core.replica.loss_cause() {
+            Some(LossCause::MissingFiles) => {
+                ("log files were deleted or moved", "keep cleanup jobs out of that directory")
+            }
+            Some(LossCause::Corruption) => ("part of its log is corrupt", "check the disk"),
+            None => {
+                ("part of its log was corrupt or missing at an earlier start", "look for the cause in that start's log")
+            }
+        };
+        let evidence = format!("{cause}, so any of its values may be stale");
         // Name the data directory in the suggested command. The systemd unit and the container image set it outside the
         // configuration file, so `--config` alone would not find it.
         let data_dir = core.process.host.data_dir().map_or_else(|| "DIR".to_owned(), |dir| dir.display().to_string());
         let remedy = format!(
             "the node repairs itself from other replicas; if some data has no other replica, restore a backup or run \
-             `dynamomini accept-loss --config FILE --node-data-dir {data_dir}` on the node's host; also check the disk"
+             `dynamomini accept-loss --config FILE --node-data-dir {data_dir}` on the node's host; also {advice}"
         );
         alerts.push(StorageAlert::new(AlertKind::RecordsLost, evidence, remedy));
     }

@@ -16,7 +16,7 @@ use dynamomini_placement::redis_mapping::RedisMapping;
 use dynamomini_replica::read_gate::{GateSnapshot, ReadScope, RecoveryPhase};
 use dynamomini_replica::storage_error;
 use dynamomini_replica::system::OwnCheckpoint;
-use dynamomini_storage::{EpochLineage, StoreError};
+use dynamomini_storage::{EpochLineage, LossCause, StoreError};
 use dynamomini_transport::Identity;
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::recovery::{Checkpoint, LastSeen, SeenWrite};
@@ -346,9 +346,9 @@ async fn try_assess_store(base: &Repairer, seen: &Observations, may_be_new: bool
             );
             coverage::reached_if(reason == ROLLED_BACK, Branch::RollbackFoundAtStartup);
             base.meters.catch_ups.increment();
-            // Count the loss as corruption, so that `doctor` still reports the failing disk after the records have been
-            // repaired.
-            base.meters.records_corrupt.count(usize::from(has_lost_records));
+            // Count a corrupt log, so that `doctor` still reports the failing disk after the records have been repaired.
+            let is_corrupt = has_lost_records && base.replica.loss_cause() == Some(LossCause::Corruption);
+            base.meters.records_corrupt.count(usize::from(is_corrupt));
             base.replica.gate().enter(RecoveryPhase::CatchingUp(reason), epoch, own);
         }
     }

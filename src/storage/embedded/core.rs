@@ -53,6 +53,8 @@ pub(crate) struct EngineCore {
     /// Whether the store has lost records, and the loss has been neither repaired nor accepted by an operator. See
     /// [`super::loss`].
     pub(super) has_lost_records: AtomicBool,
+    /// The cause of the loss that this start has found, if any.
+    pub(super) loss_cause: Option<loss::LossCause>,
     /// Whether the [corruption marker](super::loss) was created, so that an operator can accept the loss.
     pub(super) has_corrupt_records: AtomicBool,
     /// Whether the [acceptance marker](super::loss) exists.

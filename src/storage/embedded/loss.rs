@@ -7,6 +7,9 @@
 //!
 //! The *corruption marker* records that a read found a corrupt value. An operator accepts either kind of loss by
 //! renaming its marker to the *acceptance marker*, which exists until the node has replaced its corrupt records.
+//!
+//! The *deletion marker* tells the next start that a log file was deleted under the running node. A log that ends early
+//! would otherwise look corrupt.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -18,6 +21,16 @@ use crate::embedded::disk::Disk;
 pub(crate) const FILE_NAME: &str = "lost.mark";
 pub(crate) const CORRUPT_FILE_NAME: &str = "corrupt.mark";
 pub(crate) const ACCEPTED_FILE_NAME: &str = "accepted.mark";
+pub(crate) const DELETED_FILE_NAME: &str = "deleted.mark";
+
+/// The reason why recovery has found frames to be missing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LossCause {
+    /// Whole log files are gone, and the remaining ones are intact.
+    MissingFiles,
+    /// A log file is corrupt or unreadable.
+    Corruption,
+}
 
 /// Checks whether the embedded store in `directory` has a loss that an operator can accept: missing records that the
 /// node has not repaired, or corrupt values that it has found since the last acceptance.

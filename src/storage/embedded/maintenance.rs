@@ -16,7 +16,7 @@ use crate::embedded::format::FIRST_FRAME_OFFSET;
 use crate::embedded::index::Index;
 use crate::embedded::log::{CurrentFile, Log};
 use crate::embedded::walk::{Evidence, ExpectedFrames};
-use crate::embedded::{key_file, preallocation};
+use crate::embedded::{key_file, loss, preallocation};
 use crate::error::is_full;
 use crate::health::Fault;
 use crate::limits;
@@ -43,6 +43,9 @@ impl EngineCore {
         if let Some(name) = self.find_deleted_file() {
             let reason = format!("the log file {name} {FILE_DELETED}");
             self.monitor.report(Some(Fault::Down(reason)));
+            if let Err(error) = self.disk.create(loss::DELETED_FILE_NAME) {
+                tracing::debug!(%error, "failed to create the deletion marker");
+            }
         }
     }
 

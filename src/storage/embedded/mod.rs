@@ -186,6 +186,10 @@ impl Embedded {
         self.core.has_lost_records()
     }
 
+    pub(super) fn loss_cause(&self) -> Option<loss::LossCause> {
+        self.core.loss_cause
+    }
+
     pub(super) async fn mark_repaired(&self) -> Result<(), StoreError> {
         self.run(EngineCore::mark_repaired).await
     }

@@ -101,13 +101,14 @@ impl OpenParams {
 
         // An unreadable last frame looks like a torn write, although it may have been synced.
         let may_have_lost_frames = recovered.has_lost_frames || recovered.may_have_unreadable_frames();
-        let Recovered { log, shared, trailer: last, .. } = recovered;
+        let Recovered { log, shared, trailer: last, loss_cause, has_deletion_marker, .. } = recovered;
         let saved = if let PositionFileState::Valid(saved) = &saved { Some(saved) } else { None };
         let synced = last.filter(|last| last.synced && !may_have_lost_frames).map(|last| last.position);
         let core = EngineCore {
             lineage: Mutex::new(EpochLineage::after_open(trailer.position.epoch, synced.as_ref(), saved)),
             had_unclean_shutdown: last.is_some_and(|last| !last.clean),
             has_lost_records: AtomicBool::new(has_lost_records),
+            loss_cause,
             has_corrupt_records: AtomicBool::new(has_corrupt_records),
             is_loss_accepted: AtomicBool::new(is_loss_accepted),
             budget: MemoryLimiter::new(self.memory_probe, self.cache_bytes),
@@ -139,6 +140,9 @@ impl OpenParams {
         };
 
         start_session(&core, &trailer).map_err(|error| OpenError::File { path: self.log_dir, error })?;
+        if has_deletion_marker && let Err(error) = core.disk.remove(loss::DELETED_FILE_NAME) {
+            tracing::warn!(%error, "failed to remove the deletion marker; the next start will retry");
+        }
         core.budget.check(&core.shared);
         Ok((core, warnings))
     }

@@ -53,9 +53,10 @@ use crate::embedded::format::{
 };
 use crate::embedded::index::{Index, LogFile, Payload, UnsyncedFrame};
 use crate::embedded::log::{Cleaner, Log, SharedIndex, SpareFile};
+use crate::embedded::loss::LossCause;
 use crate::embedded::sync_mark::SyncMark;
 use crate::embedded::walk::{Evidence, ExpectedFrames, Reader, walk};
-use crate::embedded::{format, key_file, sync_mark};
+use crate::embedded::{format, key_file, loss, sync_mark};
 use crate::epoch::{BatchTrailer, SavedPosition};
 use crate::error::EIO;
 use crate::limits;
@@ -74,6 +75,10 @@ pub(crate) struct Recovered {
     pub(crate) trailer: Option<BatchTrailer>,
     /// Whether frames that were once on disk have been lost since the last start.
     pub(crate) has_lost_frames: bool,
+    /// The cause of that loss.
+    pub(crate) loss_cause: Option<LossCause>,
+    /// Whether the [deletion marker](super::loss) exists.
+    pub(crate) has_deletion_marker: bool,
     /// The sync mark, or 0.
     pub(crate) sync_mark: u64,
     /// Whether any block of a log file was unreadable.
@@ -137,7 +142,7 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
     };
 
     let RecoveryOptions { owner, buckets, cache_bytes, file_min, saved, mut rng, memory_probe, wall_ms } = options;
-    let Inventory { live, spares, name_counter, gaps, skipped } = read_file_heads(&*disk, &owner)?;
+    let Inventory { live, spares, name_counter, gaps, skipped, has_deletion_marker } = read_file_heads(&*disk, &owner)?;
     let newest = live.values().next_back().map(|live| live.head.clone());
     let evidence = Evidence {
         sync_mark: sync_mark::read(&*disk),
@@ -172,6 +177,13 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
     }
     let has_lost_frames = has_lost_tail || gaps.iter().any(|gap| !evidence.gaps.contains(gap));
     coverage::reached_if(has_lost_frames, Branch::LogFramesLost);
+    let is_tail_deleted = live.is_empty() || has_deletion_marker;
+    let is_corrupt = has_unverified_tail
+        || has_unreadable_blocks
+        || has_lost_tail && !is_tail_deleted
+        || gaps.iter().any(|gap| !evidence.gaps.contains(gap) && !ends_with_missing_file(*gap, &live));
+    let loss_cause =
+        has_lost_frames.then_some(if is_corrupt { LossCause::Corruption } else { LossCause::MissingFiles });
     let unsynced = index.unsynced.first().and_then(|unsynced| FrameHead::decode(&unsynced.frame));
 
     let is_regular = gaps.is_empty() && live.values().all(|live| live.head.framing != Framing::Unsalted);
@@ -211,9 +223,17 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
         shared: SharedIndex::new(index),
         trailer,
         has_lost_frames,
+        loss_cause,
+        has_deletion_marker,
         sync_mark: evidence.sync_mark,
         has_unreadable_blocks,
     })
+}
+
+/// Checks whether a gap ends where a file begins whose predecessor is missing.
+fn ends_with_missing_file((_, end): Gap, live: &BTreeMap<u32, OpenedFile>) -> bool {
+    let has_predecessor = |number: u32| number.checked_sub(1).is_some_and(|previous| live.contains_key(&previous));
+    live.iter().any(|(number, file)| file.head.follows == end && !has_predecessor(*number))
 }
 
 /// The log files, classified by their heads.
@@ -228,11 +248,13 @@ pub(super) struct Inventory {
     gaps: Vec<Gap>,
     /// The count of file numbers to skip after the newest known file. See `SKIPPED_NUMBERS`.
     skipped: u32,
+    has_deletion_marker: bool,
 }
 
 /// Reads the head of each file and classifies the files.
 pub(super) fn read_file_heads(disk: &dyn Disk, owner: &str) -> Result<Inventory, RecoveryError> {
     let names = disk.names().map_err(|error| RecoveryError::Io(String::new(), error))?;
+    let has_deletion_marker = names.iter().any(|name| name == loss::DELETED_FILE_NAME);
     let mut live = BTreeMap::new();
     let mut spares = Vec::new();
     let mut highest = 0;
@@ -291,7 +313,7 @@ pub(super) fn read_file_heads(disk: &dyn Disk, owner: &str) -> Result<Inventory,
         spares.push(SpareFile { name, file, capacity, is_preallocated: true, initialized: 0 });
     }
     let skipped = if unreadable.is_some() { SKIPPED_NUMBERS } else { 0 };
-    Ok(Inventory { live: in_log, spares, name_counter: highest, gaps, skipped })
+    Ok(Inventory { live: in_log, spares, name_counter: highest, gaps, skipped, has_deletion_marker })
 }
 
 struct Replay<'a> {

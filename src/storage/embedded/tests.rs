@@ -9,8 +9,10 @@ use bytes::Bytes;
 use dynamomini_common::env::Env;
 
 use crate::contract::{copy_directory, get, identity, put, storage_key};
+use crate::embedded::format::{FIRST_FRAME_OFFSET, FileStart};
 use crate::{
-    Durability, Engine, OpenError, StoreConfig, StoreError, StoredValue, UNREADABLE, Warning, contract, limits,
+    Durability, Engine, LossCause, OpenError, StoreConfig, StoreError, StoredValue, UNREADABLE, Warning, contract,
+    limits,
 };
 
 const INTERVAL: Durability = Durability::Interval(Duration::from_millis(20));
@@ -242,6 +244,49 @@ async fn rollback_or_missing_files_renew_epoch() {
         let (engine, warnings) = try_open(part.path(), Durability::EveryBatch).await.unwrap();
         assert_eq!((engine.epoch(), warnings), (renewed, vec![]), "the new epoch was not kept");
     }
+}
+
+/// Returns the paths of the log files that have a head, oldest first.
+fn used_log_files(store: &Path) -> Vec<std::path::PathBuf> {
+    let mut files = std::collections::BTreeMap::new();
+    for entry in fs::read_dir(store.join("log")).unwrap() {
+        let path = entry.unwrap().path();
+        if path.extension().is_some_and(|extension| extension == "log") {
+            let mut block = fs::read(&path).unwrap();
+            block.truncate(usize::try_from(FIRST_FRAME_OFFSET).unwrap());
+            if let FileStart::Head(head) = FileStart::decode(&block) {
+                files.insert(head.number, path);
+            }
+        }
+    }
+    files.into_values().collect()
+}
+
+#[tokio::test]
+async fn missing_files_are_told_from_corruption() {
+    // Each session starts a new file.
+    let dir = tempfile::tempdir().unwrap();
+    for key in ["a", "b", "c"] {
+        let engine = open(dir.path(), Durability::EveryBatch).await;
+        assert_eq!(engine.loss_cause(), None);
+        engine.write(engine.epoch(), vec![put(1, key, "value")]).await.unwrap();
+        engine.close().await.unwrap();
+    }
+
+    let deletions: [&[usize]; 3] = [&[0], &[1], &[0, 1, 2]];
+    for deleted in deletions {
+        let copy = crash_copy(dir.path());
+        let files = used_log_files(copy.path());
+        for index in deleted {
+            fs::remove_file(&files[*index]).unwrap();
+        }
+        let engine = open(copy.path(), Durability::EveryBatch).await;
+        assert_eq!(engine.loss_cause(), Some(LossCause::MissingFiles), "{deleted:?}");
+    }
+
+    let copy = crash_copy(dir.path());
+    fs::write(&used_log_files(copy.path())[1], "something else").unwrap();
+    assert_eq!(open(copy.path(), Durability::EveryBatch).await.loss_cause(), Some(LossCause::Corruption));
 }
 
 #[tokio::test]
