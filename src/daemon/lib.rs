@@ -6,6 +6,7 @@ mod check;
 mod crl;
 mod founding;
 pub mod journal;
+mod log_file;
 mod log_targets;
 pub mod logging;
 pub mod parent;

@@ -14,11 +14,13 @@ use parking_lot::Mutex;
 use tracing::Subscriber;
 use tracing_subscriber::filter::ParseError;
 use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry, fmt, reload};
 
 use crate::journal::WithPriority;
+use crate::log_file::LogFile;
 use crate::stderr::{LossyWriter, ReaderState};
 use crate::{journal, log_targets};
 
@@ -46,7 +48,11 @@ impl ThisProcess {
 /// Fails if the filter is malformed or logging has already been started.
 pub fn start(log: &LogConfig) -> anyhow::Result<ThisProcess> {
     static READER: ReaderState = ReaderState::new();
-    let (subscriber, process) = subscriber(log, || LossyWriter(&READER, std::io::stderr().lock()))?;
+    let writer = match LogFile::of_stderr().context("failed to start logging")? {
+        Some(file) => BoxMakeWriter::new(Arc::new(file)),
+        None => BoxMakeWriter::new(|| LossyWriter(&READER, std::io::stderr().lock())),
+    };
+    let (subscriber, process) = subscriber(log, writer)?;
     subscriber.try_init().map_err(|error| anyhow!("failed to start logging: {error}"))?;
     Ok(process)
 }
