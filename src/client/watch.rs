@@ -126,7 +126,8 @@ impl FromStr for Resume {
 ///
 /// The latest state of every changed key is delivered at least once. A value that is quickly overwritten may be
 /// skipped, and duplicates are possible, especially after a node or the watch was interrupted. Expiry is reported as a
-/// delete, but only if a read or command finds the expired value.
+/// delete, but only if a read or command finds the expired value. A write that fails is not reported, unless the
+/// namespace reads at a level below a majority.
 ///
 /// A watch survives node failures and rebalancing. After an error, poll the watch again to continue from the same
 /// position. To continue in a new watch, even much later, put the token from [`Change::resume`] in the options of the

@@ -8,6 +8,9 @@
 //! new to the client. The time at which the version arrived on this node does not matter. A version that arrives late
 //! (by a hint, anti-entropy or an ownership change) is therefore still reported.
 //!
+//! A consensus proposal in the store may still lose, so the node [settles](super::settle) its key, and reports the chosen
+//! state. Restored versions keep their old timestamps, so the time of the restore decides whether they are new.
+//!
 //! A node normally finds changes in its *journal*, a list of the recently changed keys. If the client's offset is no
 //! longer in the journal, the node scans its records instead, so a resume token never expires. A response carries the
 //! current state of a key rather than each write, so a slow client sees only the latest state.
@@ -31,7 +34,8 @@ use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::{Bucket, NodeId};
 use dynamomini_model::version::{Actor, Siblings, Stamp, Version};
 use dynamomini_model::{internal_key, record};
-use dynamomini_placement::view::Atomicity;
+use dynamomini_placement::quorum::Quorum;
+use dynamomini_placement::view::{Atomicity, ClusterView};
 use dynamomini_replica::journal::JournalPage;
 use dynamomini_replica::read_gate::ReadScope;
 use dynamomini_replica::storage_error;
@@ -41,14 +45,14 @@ use dynamomini_wire::blob::Blob;
 use dynamomini_wire::changes::{
     ChangesReply, ChangesRequest, Continuation, JournalOffset, NodeCursor, RecordScan, WatchPosition, Watermark,
 };
-use dynamomini_wire::error::ServeError;
+use dynamomini_wire::error::{ServeError, Verb};
 use dynamomini_wire::rpc::{KeyRead, ScanCursor};
 use futures_util::future::{BoxFuture, try_join_all};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::read_level::{ReadLevel, ReadMode};
 use crate::scope::RequestScope;
-use crate::{Coordinator, get, keyspace, limits, policy, records, ring};
+use crate::{Coordinator, get, keyspace, limits, policy, quorum, records, ring, settle};
 
 /// The time to wait after a change before responding. Further changes can join the same response, which reduces the
 /// number of responses under load.
@@ -59,8 +63,8 @@ const START_WAIT_MAX: Duration = Duration::from_millis(500);
 /// A scan reports a change again if it was made at most this many milliseconds before the client's watermark for this
 /// node.
 const REPLAY_MS: u64 = 60_000;
-/// The time after which a scan returns the results that it has so far.
-const SCAN_SLICE: Duration = Duration::from_millis(200);
+/// The time after which a poll that reads keys returns the results that it has so far.
+const READ_SLICE: Duration = Duration::from_millis(200);
 /// The number of keys that are read concurrently.
 const CONCURRENCY: usize = 16;
 
@@ -216,10 +220,12 @@ impl WatchPoll<'_> {
     async fn read_journal(&self, page: JournalPage) -> Result<(Items, NodeCursor), ServeError> {
         let mut items = Items::new();
         let mut visited_keys = BTreeSet::new();
+        let started = Instant::now();
 
         for chunk in page.entries.chunks(CONCURRENCY) {
+            let is_overdue = !items.is_empty() && started.elapsed() >= READ_SLICE;
             if let Some((offset, entry)) = chunk.first()
-                && size(&items) >= limits::SCAN_PAGE_BYTES
+                && (is_overdue || size(&items) >= limits::SCAN_PAGE_BYTES)
             {
                 let watermark = entry.before.min(page.watermark);
                 return Ok((items, self.node_cursor(watermark, *offset)));
@@ -256,24 +262,27 @@ impl WatchPoll<'_> {
     /// Checks whether the client has already seen this state. A state with siblings never counts as seen, because the
     /// client may have seen the siblings one at a time without learning that they coexist.
     fn is_known(&self, state: &Siblings) -> bool {
+        if state.restored_at().is_some_and(|restored_at| !self.is_past(restored_at)) {
+            return false;
+        }
         match state.versions() {
             // A record whose versions were all removed has no stamp to compare.
             [] => state.is_empty(),
-            [version] if !version.is_minted() => {
-                // A consensus proposal has no coordinating node, so no single watermark covers it. Every owner that
-                // accepts the proposal reports it, so the client has seen it once the watermarks of all nodes are well
-                // past its stamp.
-                let reported = |node: &NodeId| {
-                    let watermark = self.known.cursor(*node).and_then(|cursor| cursor.watermark);
-                    watermark.is_some_and(|watermark| {
-                        version.stamp.wall_ms().saturating_add(REPLAY_MS) <= watermark.stamp.wall_ms()
-                    })
-                };
-                version.stamp <= self.known.since || self.coordinator.view().members().keys().all(reported)
-            }
+            [version] if !version.is_minted() => self.is_past(version.stamp),
             [version] => self.known.includes(version.dot, version.stamp) && !self.may_be_lost_by_coordinator(version),
             _ => false,
         }
+    }
+
+    /// Checks whether the client has seen a consensus proposal or a restore with this stamp. Neither has a coordinating
+    /// node, so no single watermark covers it. Every owner that stores it reports it, so the client has seen it once the
+    /// watermarks of all nodes are well past its stamp.
+    fn is_past(&self, stamp: Stamp) -> bool {
+        let reported = |node: &NodeId| {
+            let watermark = self.known.cursor(*node).and_then(|cursor| cursor.watermark);
+            watermark.is_some_and(|watermark| stamp.wall_ms().saturating_add(REPLAY_MS) <= watermark.stamp.wall_ms())
+        };
+        stamp <= self.known.since || self.coordinator.view().members().keys().all(reported)
     }
 
     /// Checks whether a version's coordinator may have lost it without reporting it. In that case, the coordinator has
@@ -312,7 +321,7 @@ impl WatchPoll<'_> {
 
         while cursor.bucket.0 < coordinator.locator.buckets().count() {
             let is_full = items.len() >= limits::CHANGES_MAX || size(&items) >= limits::SCAN_PAGE_BYTES;
-            if is_full || started.elapsed() >= SCAN_SLICE {
+            if is_full || started.elapsed() >= READ_SLICE {
                 break;
             }
 
@@ -374,34 +383,17 @@ impl WatchPoll<'_> {
         let scope = RequestScope { layout: view.version(), work: &work, ..self.scope };
         let namespace = &self.request.namespace;
         let is_atomic = view.atomicity(namespace) != Atomicity::Ordinary;
-        let ring = ring(&view, namespace)?;
         let policy = policy(&view, namespace)?;
-        let level = ReadLevel { needed: records::watch_quorum(&view, namespace)?, mode: ReadMode::Plain };
 
         let stored = coordinator
             .replica
             .fetch(storage_keys.iter().map(|(storage_key, _)| storage_key.clone()).collect())
             .await?;
-        let state = async |((storage_key, source), record): (&(StorageKey, ChangeSource), Option<Bytes>)| {
-            let Some(record) = record else { return Ok(None) };
-            // If the local record is unreadable, treat it as empty and read it from the other owners.
-            let local = coordinator.replica.decode(&storage_key.key, &record).unwrap_or_default();
-            if !local.is_empty() {
-                match source {
-                    ChangeSource::Replaced => return Ok(Some(local)),
-                    // The timestamp of an atomic change says nothing about the time at which it was stored.
-                    ChangeSource::Created if is_atomic => return Ok(Some(local)),
-                    ChangeSource::Created => return Ok(Some(local).filter(|local| !self.is_known(local))),
-                    ChangeSource::Scanned if self.can_skip_in_scan(&local) => return Ok(None),
-                    ChangeSource::Scanned => {}
-                }
-            }
-
-            let mut state = Box::pin(get::read(coordinator, ring, storage_key, level, scope)).await?;
-            state.merge(&local);
-            Ok::<_, ServeError>(Some(state).filter(|state| !self.can_skip_in_scan(state)))
-        };
-        let states = try_join_all(storage_keys.iter().zip(stored).map(state)).await?;
+        let mut reads = Vec::with_capacity(storage_keys.len());
+        for ((storage_key, source), record) in storage_keys.iter().zip(stored) {
+            reads.push(self.changed_state(&view, storage_key, *source, record, scope));
+        }
+        let states = try_join_all(reads).await?;
 
         let found = storage_keys.iter().zip(states).filter_map(|((storage_key, _), state)| {
             let (_, key) = record::split_namespaced_key(&storage_key.key)?;
@@ -420,5 +412,75 @@ impl WatchPoll<'_> {
             Some((Blob(key), found))
         });
         Ok(found.collect())
+    }
+
+    /// Returns the state of a key if it must be reported to the client. `record` is the local record.
+    async fn changed_state(
+        &self,
+        view: &ClusterView,
+        key: &StorageKey,
+        source: ChangeSource,
+        record: Option<Bytes>,
+        scope: RequestScope<'_>,
+    ) -> Result<Option<Siblings>, ServeError> {
+        let coordinator = self.coordinator;
+        let namespace = &self.request.namespace;
+        let Some(record) = record else { return Ok(None) };
+        // If the local record is unreadable, treat it as empty and read it from the other owners.
+        let mut state = coordinator.replica.decode(&key.key, &record).unwrap_or_default();
+        let is_seen = match source {
+            ChangeSource::Replaced => false,
+            // The timestamp of an atomic change says nothing about the time at which it was stored.
+            ChangeSource::Created => view.atomicity(namespace) == Atomicity::Ordinary && self.is_known(&state),
+            ChangeSource::Scanned => self.can_skip_in_scan(&state),
+        };
+        if is_seen && !state.is_empty() {
+            return Ok(None);
+        }
+
+        let ring = ring(view, namespace)?;
+        let may_be_stale = state.is_empty() || source == ChangeSource::Scanned;
+        let mut settle_level = self.settle_level(view, key, &state)?;
+        if may_be_stale && settle_level.is_none() {
+            let level = ReadLevel { needed: records::watch_quorum(view, namespace)?, mode: ReadMode::Plain };
+            state.merge(&Box::pin(get::read(coordinator, ring, key, level, scope)).await?);
+            settle_level = self.settle_level(view, key, &state)?;
+        }
+
+        if let Some(level) = settle_level {
+            let chosen = settle::read(coordinator, ring, key, level, self.keys_only, scope).await?;
+            if chosen.is_empty() {
+                // The read has not met this node's proposal, which can therefore still be chosen. If this node's watermark
+                // advanced, the other owners would take that write for one that the client has seen.
+                let is_owner =
+                    ring.preference_list(coordinator.locator.partition_in(ring, key)).contains(&coordinator.id);
+                if is_owner && state.live(coordinator.env.expiry_ms()).next().is_some() {
+                    return Err(ServeError::Unavailable("a write to a watched key is still undecided".into()));
+                }
+                return Ok(None);
+            }
+            state = chosen;
+        }
+        Ok(Some(state).filter(|state| !(may_be_stale && self.can_skip_in_scan(state))))
+    }
+
+    /// Returns the level at which a key with this state must be settled. Returns `None` if the state has no proposal, or if
+    /// the namespace's reads are not linearizable.
+    fn settle_level(
+        &self,
+        view: &ClusterView,
+        key: &StorageKey,
+        state: &Siblings,
+    ) -> Result<Option<ReadLevel>, ServeError> {
+        if state.proposal().is_none() {
+            return Ok(None);
+        }
+        let namespace = &self.request.namespace;
+        if settle::level(self.coordinator, view, key, quorum(view, namespace, Verb::Read, None)?).is_none() {
+            return Ok(None);
+        }
+        // A majority is enough even if R is higher, so the watch continues while an owner is down.
+        let majority = Quorum::any(policy(view, namespace)?.n / 2 + 1);
+        Ok(settle::level(self.coordinator, view, key, majority))
     }
 }

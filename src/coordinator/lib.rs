@@ -13,7 +13,7 @@
 //!
 //! Rare requests are asynchronous functions: `scan`, `count`, `changes` for watches, `records` and `restore` for
 //! backups, and `direct_get` for clients that coordinate a read themselves. Scans and the `peer_read` before a write
-//! wait for their quorums in `gather`.
+//! wait for their quorums in `gather`. Scans, backups and watches `settle` the proposals that may not be chosen.
 
 mod acknowledged;
 mod call;
@@ -54,6 +54,7 @@ mod relay;
 pub mod restore;
 pub mod scan;
 pub mod scope;
+mod settle;
 mod shared;
 mod transfer_locks;
 mod transit;

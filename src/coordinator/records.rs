@@ -23,7 +23,7 @@ use futures_util::future::{BoxFuture, try_join_all};
 use crate::read_level::{ReadLevel, ReadMode};
 use crate::scan::{PageEnd, Scan, Selection};
 use crate::scope::RequestScope;
-use crate::{Coordinator, get, keyspace, policy, quorum, ring};
+use crate::{Coordinator, get, keyspace, policy, quorum, ring, settle};
 
 /// Returns the read quorum for a backup. The default is at least a majority, because any one replica may lag. If the
 /// namespace uses per-site levels, a whole site may lag, so the default is a majority in every site.
@@ -127,13 +127,15 @@ pub fn read<'a>(
         // Run as background work, so that the replicas do not count it as client load.
         let scope = scope.in_background();
         let view = coordinator.view();
-        let level = ReadLevel { needed: backup_quorum(&view, &namespace, r)?, mode: ReadMode::Plain };
+        let needed = backup_quorum(&view, &namespace, r)?;
+        let plain = ReadLevel { needed, mode: ReadMode::Plain };
         let ring = ring(&view, &namespace)?;
         let keyspace = keyspace(&view, &namespace)?;
 
         let read_one = async |key: &Blob| {
             rpc::check_key(key)?;
             let storage_key = coordinator.locator.locate(keyspace, key).storage_key;
+            let level = settle::level(coordinator, &view, &storage_key, needed).unwrap_or(plain);
             let state = Box::pin(get::read(coordinator, ring, &storage_key, level, scope)).await?;
             Ok::<_, ServeError>(to_fetched(&coordinator.locator, &namespace, key, &state, false))
         };

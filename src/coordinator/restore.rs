@@ -7,7 +7,8 @@
 //! A value that was deleted after the backup is superseded by its tombstone, which garbage collection may remove at any
 //! moment. A restore therefore takes these steps in order:
 //!
-//! 1. It reads the keys, and leaves out those that are deleted.
+//! 1. It reads the keys, and leaves out those that are deleted. A record that changes its key gets the time of the restore,
+//!    so that watches report the key.
 //! 2. It asks the owners which versions they have collected, which finds the tombstones that step 1 was too late for.
 //!    The request decides whether those versions are skipped or restored.
 //! 3. It merges the records. The request counts as in-flight work, so a tombstone that was written after step 1 cannot
@@ -80,6 +81,22 @@ impl RestoredRecord {
         stored.values().for_each(|stored| state.merge(stored));
         Ok(had_value && state.live(wall_ms).next().is_none())
     }
+
+    /// Adds the current time to this record, unless clients could not see a change of the owners' states. Repeating a
+    /// restore therefore changes nothing.
+    fn mark_if_new(&mut self, base: &NodeHandles, stored: &BTreeMap<NodeId, Siblings>) -> Result<(), ServeError> {
+        let mut current = Siblings::new();
+        for state in stored.values() {
+            current.merge(state);
+        }
+        let state = self.decode(base)?;
+        let stays_absent = current.is_empty() && state.live(base.env.expiry_ms()).next().is_none();
+        if !stays_absent && !current.includes(&state) {
+            let state = state.with_restore_time(Stamp::at(base.env.wall_ms()));
+            self.record = record::encode(base.locator.hash(), &self.storage_key.key, &state);
+        }
+        Ok(())
+    }
 }
 
 /// Merges records into their owners.
@@ -138,9 +155,10 @@ pub fn merge<'a>(
 
         let before = read_owners(base, &view, &records, options).await;
         let mut undeleted = Vec::with_capacity(requested);
-        for (record, stored) in records.into_iter().zip(before) {
+        for (mut record, stored) in records.into_iter().zip(before) {
             check_reads(&record, &stored)?;
             if !record.is_deleted_in(base, &stored)? {
+                record.mark_if_new(base, &stored)?;
                 undeleted.push(record);
             }
         }
@@ -210,7 +228,7 @@ async fn read_owners(
 }
 
 /// Reads the keys of restored records from an owner, and returns the states that it could read, with their indexes. A
-/// state is empty if the owner's record is missing or equals the restored one.
+/// state is empty if the owner's record is missing.
 async fn read_owner(
     base: &NodeHandles,
     node: NodeId,
@@ -235,6 +253,12 @@ async fn read_owner(
         let restored = record::digest(&records[*index].record);
         match fetched {
             Ok(Fetched::Digest(digest)) if Some(digest) != restored => differing.push(*index),
+            Ok(Fetched::Digest(_)) => {
+                // The record was verified when the request arrived.
+                if let Ok(state) = records[*index].decode(base) {
+                    states.push((*index, state));
+                }
+            }
             Ok(_) => states.push((*index, Siblings::new())),
             // The caller checks that enough other owners have responded.
             Err(_) => {}

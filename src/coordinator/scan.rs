@@ -5,9 +5,13 @@
 //! coordinator therefore queries that replica for any key that appears only in the other replicas' pages. A page ends
 //! early after a fixed number of dead records, which bounds its cost.
 //!
+//! If fewer than R replicas hold a key's latest consensus proposal, that write may still fail. A scan of a majority
+//! [settles](super::settle) such a key before it returns the page.
+//!
 //! A record's header has all that a merge needs, so a scan of keys reads and sends only headers. Such pages are often
 //! tiny, so one message requests those of many partitions.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -45,7 +49,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::gather::Gather;
 use crate::quorum::{GatherQuorum, ReplicaFailure};
 use crate::scope::RequestScope;
-use crate::{Coordinator, get, keyspace, limits, policy, quorum, quorum_error, ring};
+use crate::{Coordinator, get, keyspace, limits, policy, quorum, quorum_error, ring, settle};
 
 /// The maximum number of buckets that are read concurrently.
 pub(crate) const CONCURRENCY: usize = 16;
@@ -53,6 +57,8 @@ pub(crate) const CONCURRENCY: usize = 16;
 const KEY_BUCKETS_MAX: usize = 256;
 /// The number of omitted records that are fetched from a replica in one request.
 const FETCH_KEYS: usize = 16;
+/// The number of keys of one partition that are settled concurrently.
+const SETTLE_KEYS: usize = 8;
 /// The number of dead records that the engine skips in its index for about the cost of returning one. They count as one
 /// record towards the limits of a page.
 const INDEX_SKIPS_PER_RECORD: usize = 16;
@@ -97,7 +103,13 @@ pub fn scan<'a>(
 
         let to_item = |_: &Bytes, key: &Bytes, state: &Siblings| {
             let position = coordinator.locator.hash().position(&namespace, key);
-            let found = get::to_get_result(policy.conflict, position, state, wall_ms);
+            let mut found = get::to_get_result(policy.conflict, position, state, wall_ms);
+            if keys_only {
+                // The read that has settled a key returns small values.
+                for sibling in &mut found.siblings {
+                    sibling.value = Blob::default();
+                }
+            }
             let size = found.siblings.iter().map(|sibling| sibling.value.len()).sum();
             (!found.siblings.is_empty()).then_some((found, size))
         };
@@ -122,7 +134,7 @@ pub(crate) fn replica_soft_deadline(deadline: Instant) -> Instant {
 /// The records that a scan returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Selection {
-    /// The live records of the user's keys. Their values are empty.
+    /// The live records of the user's keys. Their values are incomplete.
     Keys,
     /// The live records of the user's keys.
     Values,
@@ -156,12 +168,33 @@ struct Page {
     resume: Option<Bytes>,
     /// See [`LivePage::skipped`].
     skipped: usize,
+    /// The indexes of the records whose proposal fewer than R replicas hold, in ascending order.
+    unsettled: Vec<usize>,
+}
+
+/// The merged records of one key.
+#[derive(Default)]
+struct MergedRecord {
+    state: Siblings,
+    /// The number of replicas whose record has the ballot of `state`.
+    holders: usize,
+}
+
+impl MergedRecord {
+    fn add(&mut self, state: &Siblings) {
+        match state.ballot().cmp(&self.state.ballot()) {
+            Ordering::Greater => self.holders = 1,
+            Ordering::Equal => self.holders += 1,
+            Ordering::Less => {}
+        }
+        self.state.merge(state);
+    }
 }
 
 /// The pages that some replicas have returned for the same range of a partition.
 type ReplicaPages = Vec<(NodeId, LivePage)>;
 
-/// Joins the pages of a bucket's partitions, as far as all of them are complete.
+/// Joins the settled pages of a bucket's partitions, as far as all of them are complete.
 fn join_partitions(mut pages: Vec<Page>) -> Page {
     if pages.len() <= 1 {
         return pages.pop().unwrap_or_default();
@@ -174,7 +207,7 @@ fn join_partitions(mut pages: Vec<Page>) -> Page {
             records.insert(key, state);
         }
     }
-    Page { records: records.into_iter().collect(), resume, skipped }
+    Page { records: records.into_iter().collect(), resume, skipped, unsettled: Vec::new() }
 }
 
 /// Returns the records of a page up to and including the key `last`.
@@ -392,8 +425,8 @@ impl Scan<'_> {
         healthy
     }
 
-    /// Completes `pages` to those of a quorum, and merges them. A replica that cannot read its whole page does not count
-    /// towards the quorum, because an unreadable record must not be mistaken for an absent record.
+    /// Completes `pages` to those of a quorum, and merges and settles them. A replica that cannot read its whole page does
+    /// not count towards the quorum, because an unreadable record must not be mistaken for an absent record.
     async fn read_quorum(
         &self,
         bucket: Bucket,
@@ -438,7 +471,8 @@ impl Scan<'_> {
             let quorum = &mut gather.quorum;
             if quorum.is_met() && pages.len() >= usize::from(self.needed.size()) {
                 let failure = match self.merge_replicas(bucket, &pages).await {
-                    Ok(page) => return Ok(page),
+                    Ok(page) if page.unsettled.is_empty() => return Ok(page),
+                    Ok(page) => return self.settle_page(bucket, page).boxed().await,
                     Err(failure) => failure,
                 };
                 pages.retain(|(node, _)| *node != failure.node);
@@ -474,7 +508,7 @@ impl Scan<'_> {
         let Some(((first_node, first), others)) = pages.split_first() else { return Ok(Page::default()) };
         let last = pages.iter().filter_map(|(_, page)| page.resume.as_ref()).min();
         let skipped = pages.iter().map(|(_, page)| page.skipped as usize).max().unwrap_or(0);
-        let mut merged = Page { records: Vec::new(), resume: last.map(|key| key.0.clone()), skipped };
+        let mut merged = Page { resume: last.map(|key| key.0.clone()), skipped, ..Page::default() };
 
         let first = records_through(first, last);
         if others.iter().all(|(_, page)| records_through(page, last) == first) {
@@ -485,10 +519,10 @@ impl Scan<'_> {
             return Ok(merged);
         }
 
-        let mut states: BTreeMap<Bytes, Siblings> = BTreeMap::new();
+        let mut states: BTreeMap<Bytes, MergedRecord> = BTreeMap::new();
         for (node, page) in pages {
             for (key, record) in records_through(page, last) {
-                states.entry(key.0.clone()).or_default().merge(&self.decode(*node, &key.0, &record.0)?);
+                states.entry(key.0.clone()).or_default().add(&self.decode(*node, &key.0, &record.0)?);
             }
         }
         for (node, page) in pages {
@@ -504,12 +538,59 @@ impl Scan<'_> {
                     |error: PeerError| ReplicaFailure { node: *node, reason: error.reason, maybe_applied: false };
                 for (key, record) in fetched.map_err(failure)? {
                     let state = self.decode(*node, &key, &record)?;
-                    states.entry(key).or_default().merge(&state);
+                    states.entry(key).or_default().add(&state);
                 }
             }
         }
-        merged.records.extend(states);
+        merged.records.reserve_exact(states.len());
+        for (key, MergedRecord { state, holders }) in states {
+            if state.proposal().is_some() && holders < usize::from(self.needed.size()) {
+                merged.unsettled.push(merged.records.len());
+            }
+            merged.records.push((key, state));
+        }
         Ok(merged)
+    }
+
+    /// Replaces the unsettled records of a page with the chosen states of their keys, unless the scan has a weaker level.
+    async fn settle_page(&self, bucket: Bucket, mut page: Page) -> Result<Page, ServeError> {
+        let coordinator: &Coordinator = self.coordinator;
+        let view = coordinator.view();
+        let mut keys = Vec::new();
+        for index in std::mem::take(&mut page.unsettled) {
+            let key = StorageKey { bucket, key: page.records[index].0.clone() };
+            if let Some(level) = settle::level(coordinator, &view, &key, self.needed) {
+                keys.push((index, key, level));
+            }
+        }
+
+        let RequestScope { arrived, deadline, .. } = self.scope;
+        let soft_deadline = arrived + deadline.saturating_duration_since(arrived) / 2;
+        let header_only = self.selection == Selection::Keys;
+        let mut bytes = 0;
+        for (number, chunk) in keys.chunks(SETTLE_KEYS).enumerate() {
+            // A replica that has been down can lack more proposals than one request can settle. The page then ends before
+            // the first key that is left, but never without progress.
+            let is_costly = bytes >= Knob::ListingSize.size(limits::SCAN_PAGE_BYTES) || Instant::now() >= soft_deadline;
+            if number > 0 && is_costly {
+                page.records.truncate(chunk[0].0);
+                page.resume = page.records.last().map(|(key, _)| key.clone());
+                break;
+            }
+
+            let mut reads = Vec::with_capacity(chunk.len());
+            for (_, key, level) in chunk {
+                reads.push(settle::read(coordinator, self.ring, key, *level, header_only, self.scope));
+            }
+            let states = try_join_all(reads).await?;
+            for ((index, ..), state) in chunk.iter().zip(states) {
+                bytes += state.value_bytes();
+                page.records[*index].1 = state;
+            }
+        }
+        // The write that would have created a key may not be chosen.
+        page.records.retain(|(_, state)| !state.is_empty());
+        Ok(page)
     }
 
     /// Returns the records that a replica has for these keys. For a scan of keys, they may lack their values.

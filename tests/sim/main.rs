@@ -91,5 +91,6 @@ mod tombstones;
 mod traces;
 mod transport;
 mod trims;
+mod undecided_writes;
 mod watch;
 mod workers;

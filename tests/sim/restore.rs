@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dynamomini::client::{Client, GetOptions, PutOptions, ScanOptions};
+use dynamomini::client::{Client, GetOptions, PutOptions, ScanOptions, SetOptions, Watch, WatchOptions};
 use dynamomini::types::{Consistency, Namespace};
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::{coverage, limits};
@@ -14,6 +14,7 @@ use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, Setup, node};
+use crate::fixtures::library::wait_until_connected;
 use crate::network::Conditions;
 use crate::resp_client::Reply;
 use crate::tombstones::{read, wait_until_collected};
@@ -40,7 +41,7 @@ async fn put_everywhere(client: &Client, key: &str) {
 }
 
 /// Returns the records of the default namespace, as a backup saves them.
-async fn back_up(client: &Client) -> Vec<(Blob, Blob)> {
+pub(crate) async fn back_up(client: &Client) -> Vec<(Blob, Blob)> {
     let (mut records, mut cursor) = (Vec::new(), None);
     loop {
         let page = RecordsPageRequest { namespace: Namespace::default(), cursor, r: None, digest_only: false };
@@ -115,6 +116,72 @@ fn collected_keys_are_restored_on_every_owner() {
                 assert_eq!(read(&client, key, Consistency::All).await.0, ["value"], "{key}");
             }
         }
+    });
+}
+
+/// Waits until a watch has reported that `put` and `set` exist, or that they are deleted.
+async fn expect_changes(watch: &mut Watch, exists: bool) {
+    let mut missing = vec!["put", "set"];
+    let receive = async {
+        while !missing.is_empty() {
+            // An error does not end the watch.
+            if let Ok(Some(change)) = watch.next().await
+                && change.found.exists() == exists
+            {
+                missing.retain(|key| change.key != *key);
+            }
+        }
+    };
+    let is_complete = timeout(2 * MINUTE, receive).await.is_ok();
+    assert!(is_complete, "the watch has not reported {missing:?} with exists = {exists}");
+}
+
+/// The restored versions are older than the watch. The second restore brings back the very versions that the watch has
+/// already reported. After the third, the nodes restart, so they must find the keys without their journals.
+#[test]
+fn watch_reports_restored_keys() {
+    simulate(8, 0.0, |simulation| async move {
+        let mut cluster = start(simulation, 3).await;
+        let client = cluster.client(1).await;
+        put_everywhere(&client, "put").await;
+        client.set("set", "value").await.unwrap();
+        let backup = back_up(&client).await;
+        let mut watch = client.watch("", WatchOptions::default());
+        watch.begin().await.unwrap();
+
+        for restarts in [false, false, true] {
+            for key in ["put", "set"] {
+                client.remove(key).await.unwrap();
+            }
+            expect_changes(&mut watch, false).await;
+            sleep(limits::REAP_AFTER_MIN).await;
+            wait_until_collected(&cluster).await;
+            assert_eq!(restore(&client, &backup, true).await, 0);
+
+            if restarts {
+                // The new watch has no poll in flight that could be answered from a journal.
+                watch = client.watch("", WatchOptions::default().resume(watch.resume()));
+                for number in 1..=3 {
+                    cluster.stop(number).await;
+                    cluster.start_node(number).await;
+                    wait_until_connected(&cluster).await;
+                }
+            }
+            expect_changes(&mut watch, true).await;
+        }
+    });
+}
+
+#[test]
+fn restore_of_current_keys_changes_no_record() {
+    simulate(9, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let client = cluster.client(1).await;
+        put_everywhere(&client, "put").await;
+        client.set_with("set", "value", SetOptions::default().w(Consistency::All)).await.unwrap();
+        let backup = back_up(&client).await;
+        assert_eq!(restore(&client, &backup, false).await, 0);
+        assert_eq!(back_up(&client).await, backup);
     });
 }
 

@@ -4,14 +4,18 @@
 //! survives every merge and reaches every replica.
 
 use crate::keyspace::Keyspace;
+use crate::limits;
 use crate::types::{Epoch, NodeId};
 use crate::version::context::Context;
 use crate::version::dot::{Actor, Dot};
+use crate::version::hlc::Stamp;
 use crate::version::siblings::{Siblings, Version};
 
 /// The count of this actor is the latest timestamp of any version that was restored after its garbage collection, or
 /// from another cluster or keyspace.
 const RESTORED: Actor = Actor { node: NodeId(0), epoch: Epoch(u64::MAX) };
+/// The count of this actor is the time of the latest restore that has changed the key.
+const RESTORED_AT: Actor = Actor { node: NodeId(0), epoch: Epoch(u64::MAX - 3) };
 /// This actor marks a key of which a replica has lost its record.
 const LOST: Actor = Actor { node: NodeId(0), epoch: Epoch(u64::MAX - 1) };
 
@@ -46,6 +50,25 @@ impl Siblings {
         latest > 0 && version.stamp.0 <= latest
     }
 
+    /// Records the time of a restore. The versions keep their old timestamps, so only this mark shows a watch that the key
+    /// has changed. The mark is left out if the context would become too large to be restored.
+    #[must_use]
+    pub fn with_restore_time(self, stamp: Stamp) -> Self {
+        // The other mark of a restore may need an entry too.
+        if self.context().len() + 2 > limits::CONTEXT_ACTORS_MAX {
+            return self;
+        }
+        let mut mark = Context::new();
+        mark.add(Dot { actor: RESTORED_AT, counter: stamp.0.max(1) });
+        self.superseding(&mark)
+    }
+
+    /// Returns the time of the latest restore that has changed the key. See [`Self::with_restore_time`].
+    pub fn restored_at(&self) -> Option<Stamp> {
+        let count = self.context().count(RESTORED_AT);
+        (count > 0).then_some(Stamp(count))
+    }
+
     /// Converts a record of the keyspace `from` for a merge into the keyspace `to`, another incarnation of the
     /// namespace. A proposal must have been [imported](Self::imported_from) first.
     ///
@@ -57,7 +80,7 @@ impl Siblings {
     pub fn moved(self, from: &Keyspace, to: &Keyspace) -> Self {
         let mask = actor_mask(from) ^ actor_mask(to);
         let rename = |actor: Actor| match actor {
-            Actor::REGISTER | Actor::ATOMIC | RESTORED | LOST => actor,
+            Actor::REGISTER | Actor::ATOMIC | RESTORED | RESTORED_AT | LOST => actor,
             Actor { node, epoch } => Actor { node: NodeId(node.0 ^ mask), epoch },
         };
 
@@ -84,7 +107,7 @@ mod tests {
 
     use super::*;
     use crate::types::Namespace;
-    use crate::version::{Ballot, NewValue, NewVersion, RequestId, Stamp};
+    use crate::version::{Ballot, NewValue, NewVersion, RequestId};
 
     fn keyspace(generation: u64) -> Keyspace {
         Keyspace::created(&Namespace::default(), generation)
@@ -126,6 +149,16 @@ mod tests {
             Siblings::new().propose(Ballot(number), new, 0).imported_from(5).moved(&keyspace(number), &keyspace(3))
         };
         assert_eq!(merged_values([imported(1), imported(2)]), ["1", "2"]);
+    }
+
+    #[test]
+    fn latest_restore_time_survives_merges_and_moves() {
+        let saved = put(&Siblings::new(), 1);
+        assert_eq!(saved.restored_at(), None);
+        let mut state = saved.clone().with_restore_time(Stamp(9));
+        state.merge(&saved.with_restore_time(Stamp(5)));
+        assert_eq!(put(&state, 2).moved(&keyspace(1), &keyspace(2)).restored_at(), Some(Stamp(9)));
+        assert_eq!(merged_values([state]), ["1"]);
     }
 
     #[test]
