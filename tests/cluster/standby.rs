@@ -4,7 +4,8 @@ use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use dynamomini::client::{Consistency, GetOptions, SetOptions};
+use dynamomini::client::{GetOptions, SetOptions};
+use dynamomini::types::Consistency;
 use futures_util::future::join3;
 use tokio::net::TcpStream;
 
