@@ -195,8 +195,8 @@ async fn start(
     let redis = startup.step(async || redis::bind(config).await).await?;
     reloader.users = redis.as_ref().and_then(|(_, settings)| settings.users.clone());
     let cluster = discover_cluster(env, config, &endpoint, startup).await?;
-    let claim = startup.step(async || founding::claim(config)).await?;
     let mut gossip = startup.step(async || parts::gossip(config, &endpoint, address)).await?;
+    let claim = startup.step(async || founding::claim(config, &*gossip.socket).await).await?;
     gossip.seeds.extend(claim.later_hosts);
     let engine = open_storage(env, config, &cluster, startup).await?;
     let process = ProcessHost {

@@ -76,12 +76,15 @@ pub(super) fn gossip(config: &NodeConfig, endpoint: &Endpoint, admin: SocketAddr
 /// Returns `None` if the admin listener is on loopback but the QUIC address is not, because peers on other hosts could
 /// not reach the listener.
 fn advertised_admin_address(admin: SocketAddr, quic: &HostPort) -> Option<String> {
-    let is_local = |host: &str| host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
     match admin.ip() {
         ip if ip.is_unspecified() => Some(quic.with_port(admin.port()).to_string()),
-        ip if ip.is_loopback() && !is_local(quic.host()) => None,
+        ip if ip.is_loopback() && !is_loopback_host(quic.host()) => None,
         _ => Some(admin.to_string()),
     }
+}
+
+pub(super) fn is_loopback_host(host: &str) -> bool {
+    host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
 }
 
 /// Applies the configured overrides to the gossip preset.
