@@ -28,6 +28,7 @@ use anyhow::{Context as _, bail};
 use dynamomini_common::env::Env;
 use dynamomini_common::{files, limits};
 use dynamomini_config::merge::Inputs;
+use dynamomini_config::value::HostPort;
 use dynamomini_config::{ConfigError, HostChecks, NodeConfig, Problem, load_node};
 use dynamomini_membership::members::gossip::{Bootstrap, GossipParts};
 use dynamomini_membership::members::keys;
@@ -176,7 +177,8 @@ async fn start(
     admin_tasks: &Env,
 ) -> anyhow::Result<Started> {
     // Start the admin listener first, so that a supervisor's liveness probe does not restart a node that starts slowly.
-    let admin = startup.step(async || Ok(Admin::bind(config.listen.admin).await?)).await?;
+    let host_name = config.advertise.quic.as_ref().map(HostPort::host);
+    let admin = startup.step(async || Ok(Admin::bind(config.listen.admin, host_name).await?)).await?;
     let address = admin.local_addr()?;
     if !address.ip().is_loopback() {
         tracing::warn!(%address, "admin listener is reachable from other hosts and has no authentication");

@@ -124,10 +124,10 @@ async fn malformed_key_is_not_quoted() {
 }
 
 #[tokio::test]
-async fn loopback_listener_rejects_foreign_host_names() {
+async fn admin_listener_rejects_foreign_host_names() {
     let env = Env::real();
-    for (listen, foreign_status) in [("127.0.0.1:0", 403), ("0.0.0.0:0", 200)] {
-        let admin = Admin::bind(listen.parse().unwrap()).await.unwrap();
+    for listen in ["127.0.0.1:0", "0.0.0.0:0"] {
+        let admin = Admin::bind(listen.parse().unwrap(), Some("db1.test")).await.unwrap();
         let address = format!("127.0.0.1:{}", admin.local_addr().unwrap().port());
         admin.serve(&env);
         let status = async |host: &str| {
@@ -136,8 +136,17 @@ async fn loopback_listener_rejects_foreign_host_names() {
         for host in ["127.0.0.1:7402", "[::1]:7402", "10.0.0.1", "localhost", "LocalHost:80", "n1.localhost"] {
             assert_eq!(status(host).await, 200, "{listen}, {host}");
         }
-        for host in ["shop.test:7402", "localhost.shop.test", "127.0.0.1.shop.test", "notlocalhost", "a b"] {
-            assert_eq!(status(host).await, foreign_status, "{listen}, {host}");
+        for host in ["db1.test", "DB1.test.:7402"] {
+            assert_eq!(status(host).await, 200, "{listen}, {host}");
+        }
+        for host in
+            ["shop.test:7402", "localhost.shop.test", "127.0.0.1.shop.test", "notlocalhost", "a b", "x.db1.test"]
+        {
+            assert_eq!(status(host).await, 403, "{listen}, {host}");
+        }
+        for (path, expected) in [("/health/live", 200), ("/health/ready", 503), ("/health/ready/default", 503)] {
+            let request = format!("GET {path} HTTP/1.1\r\nHost: shop.test\r\n\r\n");
+            assert_eq!(http_request(&address, &request).await.unwrap(), (expected, String::new()), "{listen}, {path}");
         }
         assert_eq!(http_request(&address, "GET /health/live HTTP/1.0\r\n\r\n").await.unwrap().0, 200);
     }

@@ -43,20 +43,21 @@ pub enum AdminError {
 #[derive(Debug)]
 pub struct Admin {
     listener: TcpListener,
-    is_loopback: bool,
+    host_name: Option<Arc<str>>,
 }
 
 impl Admin {
-    /// Binds the address. Incoming connections are queued until [`Admin::serve`] is called.
+    /// Binds the address. Incoming connections are queued until [`Admin::serve`] is called. Requests may be addressed to an
+    /// IP address, to `localhost` or to `host_name`.
     ///
     /// # Errors
     /// Returns an [`AdminError`] if the address cannot be bound.
-    pub async fn bind(address: SocketAddr) -> Result<Self, AdminError> {
+    pub async fn bind(address: SocketAddr, host_name: Option<&str>) -> Result<Self, AdminError> {
         let listener = TcpListener::bind(address).await.map_err(|source| match source.kind() {
             io::ErrorKind::AddrInUse => AdminError::InUse(address),
             _ => AdminError::Socket { address, source },
         })?;
-        Ok(Self { listener, is_loopback: address.ip().to_canonical().is_loopback() })
+        Ok(Self { listener, host_name: host_name.map(Arc::from) })
     }
 
     /// Returns the bound address.
@@ -78,7 +79,7 @@ impl Admin {
 
 /// Runs the accept loop, limiting the number of concurrent connections.
 async fn accept(admin: Admin, state: AdminState, env: Env) {
-    let Admin { listener, is_loopback } = admin;
+    let Admin { listener, host_name } = admin;
     let permits = Arc::new(Semaphore::new(limits::ADMIN_CONNECTIONS_MAX));
     loop {
         let next = async {
@@ -92,10 +93,10 @@ async fn accept(admin: Admin, state: AdminState, env: Env) {
         };
         match accepted {
             Ok((stream, _)) => {
-                let state = state.clone();
+                let (state, host_name) = (state.clone(), host_name.clone());
                 env.spawn("admin/connection", async move {
                     // The timeout keeps a slow client from holding a connection slot indefinitely.
-                    if timeout(limits::ADMIN_CONNECTION_TIMEOUT, serve(stream, state, is_loopback)).await.is_err() {
+                    if timeout(limits::ADMIN_CONNECTION_TIMEOUT, serve(stream, state, host_name)).await.is_err() {
                         tracing::debug!("admin connection timed out");
                     }
                     drop(permit);
@@ -110,7 +111,7 @@ async fn accept(admin: Admin, state: AdminState, env: Env) {
 }
 
 /// Serves a single request on a connection.
-async fn serve(stream: TcpStream, state: AdminState, is_loopback: bool) {
+async fn serve(stream: TcpStream, state: AdminState, host_name: Option<Arc<str>>) {
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
         .header_read_timeout(limits::ADMIN_HEADERS_TIMEOUT)
@@ -121,9 +122,10 @@ async fn serve(stream: TcpStream, state: AdminState, is_loopback: bool) {
         .keep_alive(false);
     let service = service_fn(|request: Request<Incoming>| {
         let state = state.clone();
+        let is_foreign = routes::has_foreign_host(request.headers(), host_name.as_deref());
         async move {
-            let response = if is_loopback && routes::has_foreign_host(request.headers()) {
-                routes::reject_foreign_host()
+            let response = if is_foreign {
+                routes::handle_foreign(request.method(), request.uri().path(), &state).await
             } else {
                 let accepts_html = routes::accepts_html(request.headers());
                 routes::handle(request.method(), request.uri().path(), accepts_html, &state).await

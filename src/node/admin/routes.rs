@@ -48,19 +48,25 @@ pub(crate) fn accepts_html(headers: &HeaderMap) -> bool {
 }
 
 /// Returns whether a request is addressed to a name that someone else may control. A web page can point its own name at
-/// the loopback address (DNS rebinding), but the browser still sends that name. Browsers never omit the header.
-pub(crate) fn has_foreign_host(headers: &HeaderMap) -> bool {
+/// this listener (DNS rebinding), but the browser still sends that name. Browsers never omit the header.
+pub(crate) fn has_foreign_host(headers: &HeaderMap, host_name: Option<&str>) -> bool {
     let Some(header) = headers.get(header::HOST) else { return false };
     let Ok(authority) = Authority::try_from(header.as_bytes()) else { return true };
     let host = authority.host();
     let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
     // RFC 6761 reserves `localhost` and the names below it for the loopback address.
     let is_localhost = host.rsplit('.').next().is_some_and(|domain| domain.eq_ignore_ascii_case("localhost"));
-    !is_address && !is_localhost
+    let is_own =
+        host_name.is_some_and(|name| name.trim_end_matches('.').eq_ignore_ascii_case(host.trim_end_matches('.')));
+    !is_address && !is_localhost && !is_own
 }
 
-pub(crate) fn reject_foreign_host() -> Response<String> {
-    let text = "listen.admin is a loopback address, so the Host header must be localhost or an IP address\n";
+/// Handles a request for a foreign host. Load balancers send names of their own, so probes still get their status code.
+pub(crate) async fn handle_foreign(method: &Method, path: &str, state: &AdminState) -> Response<String> {
+    if matches!(path, "/health/live" | "/health/ready") || path.starts_with("/health/ready/") {
+        return response(handle(method, path, false, state).await.status(), TEXT, String::new());
+    }
+    let text = "the Host header must be an IP address, localhost, or the host name in advertise.quic\n";
     response(StatusCode::FORBIDDEN, TEXT, text.to_owned())
 }
 
