@@ -49,7 +49,7 @@ async fn text_output_shows_ready_and_next_steps() {
     // The suggested commands must contain the path that the program was started with, because the program may not be on
     // the `PATH`.
     let commands = ["set", "get", "node"].map(|subcommand| format!("{} {subcommand} --config", program_path()));
-    for part in commands.iter().map(String::as_str).chain(["kill -9", "Ctrl-C stops"]) {
+    for part in commands.iter().map(String::as_str).chain(["kill -9", "Every user of this machine", "Ctrl-C stops"]) {
         assert!(text.contains(part), "{part}: {text}");
     }
     send_signal(dev.id(), Signal::INT);

@@ -138,18 +138,23 @@ pub(super) struct ClusterSettings {
     shutdown_timeout: Duration,
     /// Whether the Redis listener uses TLS.
     redis_tls: bool,
+    /// Whether Redis clients need neither a password nor a certificate.
+    is_redis_open: bool,
 }
 
 /// Validates each node's configuration with the same environment variables that the node will see.
 pub(super) fn check(context: &Context, paths: &ClusterPaths, spec: &Spec) -> anyhow::Result<ClusterSettings> {
     let mut env = Inputs::from_process().env;
     settings::managed_variables().for_each(|variable| drop(env.remove(&variable)));
-    let mut cluster_settings = ClusterSettings { shutdown_timeout: Duration::ZERO, redis_tls: false };
+    let mut cluster_settings =
+        ClusterSettings { shutdown_timeout: Duration::ZERO, redis_tls: false, is_redis_open: false };
     for index in 0..spec.total() {
         let file = Some(paths.node_config(&node_name(index)));
         let inputs = Inputs { file, env: env.clone(), ..Inputs::default() };
         let config = load_node(&inputs, HostChecks::WithoutPorts, context.env.wall_ms()).into_result()?;
         cluster_settings.shutdown_timeout = cluster_settings.shutdown_timeout.max(config.timeouts.shutdown);
+        cluster_settings.is_redis_open |=
+            config.redis.as_ref().is_some_and(|redis| !redis.tls && redis.users.is_none());
         cluster_settings.redis_tls |= config.redis.is_some_and(|redis| redis.tls);
     }
     cluster_settings.shutdown_timeout += NODE_GRACE;
@@ -169,6 +174,7 @@ pub(super) struct Cluster {
     program: &'static str,
     /// The `redis-cli` command line for the first node.
     redis_cli: String,
+    is_redis_open: bool,
     /// Redis database 0, once the nodes have started.
     first_database: ready::FirstDatabase,
 }
@@ -194,6 +200,7 @@ impl Cluster {
             program: "redis-server",
             first_database: ready::FirstDatabase::default(),
             redis_cli,
+            is_redis_open: settings.is_redis_open,
         }
     }
 
@@ -358,6 +365,7 @@ impl Cluster {
             default_dir,
             atomic: self.first_database.is_atomic,
             redis_namespace: self.first_database.namespace.clone(),
+            is_redis_open: self.is_redis_open,
         });
         let mut poll = interval(add_request::POLL_INTERVAL);
         loop {

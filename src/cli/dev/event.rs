@@ -28,6 +28,9 @@ pub(super) enum Event {
         atomic: bool,
         /// The namespace of Redis database 0.
         redis_namespace: Namespace,
+        /// Whether Redis clients need neither a password nor a certificate.
+        #[serde(skip)]
+        is_redis_open: bool,
     },
     /// A node was added and is starting.
     Added { node: NodeEntry },
@@ -78,7 +81,16 @@ impl fmt::Display for Event {
                 write!(f, "starting {nodes} nodes{again}{zones}, {storage} storage, ports from {base_port}, in {dir}")
             }
             Self::Waiting { what } => write!(f, "waiting for {what}"),
-            Self::Ready { nodes, client_config, redis_cli, dir, default_dir, atomic, redis_namespace } => {
+            Self::Ready {
+                nodes,
+                client_config,
+                redis_cli,
+                dir,
+                default_dir,
+                atomic,
+                redis_namespace,
+                is_redis_open,
+            } => {
                 write_ready(f, nodes)?;
                 let config = if *default_dir {
                     String::new()
@@ -90,6 +102,12 @@ impl fmt::Display for Event {
                 writeln!(f, "\nRedis database 0 is the {kind} namespace {redis_namespace}.")?;
                 if !*atomic {
                     writeln!(f, "Job queues, and scripts or transactions on several keys, need an atomic one.")?;
+                }
+                if *is_redis_open {
+                    writeln!(
+                        f,
+                        "Every user of this machine can use the Redis ports, unless you add `-- --set redis.tls=true`."
+                    )?;
                 }
                 let dir = if *default_dir { String::new() } else { format!(" --dir {}", program::shell_quote(dir)) };
                 write!(f, "\nCtrl-C stops the cluster; `{} dev{dir}` restarts it with its data.", program::name())
