@@ -347,7 +347,7 @@ impl Client {
     pub async fn refresh(&self) -> Result<Arc<ClusterView>, ClientError> {
         let order = NodeOrder::new(self.routes(), Targets::Any, Strategy::Cheapest);
         let reply = self.call(self.deadline(None)).send(order, Request::View).await?;
-        let Reply::View(info) = reply else { return Err(unexpected()) };
+        let Reply::View(info, revoked_nodes) = reply else { return Err(unexpected()) };
 
         if let Some(expected) = &self.inner.cluster
             && *expected != info.cluster
@@ -359,7 +359,7 @@ impl Client {
             return Err(ClientError::Config(message));
         }
 
-        self.routes().install_view(info).await
+        self.routes().install_view(info, revoked_nodes).await
     }
 
     /// Waits for the in-flight operations of all clones to finish, for at most the client's operation timeout, and then

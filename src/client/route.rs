@@ -10,6 +10,7 @@ use dynamomini_common::env::Env;
 use dynamomini_common::meter::micros;
 use dynamomini_model::types::{Namespace, NodeName};
 use dynamomini_placement::view::ClusterView;
+use dynamomini_transport::identity::KeyHash;
 use dynamomini_transport::link::{Link, LinkSettings};
 use dynamomini_transport::pool::Pool;
 use dynamomini_transport::{Endpoint, Expect};
@@ -127,8 +128,12 @@ impl Routes {
     }
 
     /// Installs a new cluster view unless it is unchanged or outdated. Connections to nodes that are still members are
-    /// kept.
-    pub(crate) async fn install_view(&self, info: ClusterInfo) -> Result<Arc<ClusterView>, ClientError> {
+    /// kept, unless their keys are revoked.
+    pub(crate) async fn install_view(
+        &self,
+        info: ClusterInfo,
+        revoked_nodes: Vec<KeyHash>,
+    ) -> Result<Arc<ClusterView>, ClientError> {
         // Computing the rings of a large cluster takes milliseconds, so do it on a blocking thread.
         let current = self.table().map(|table| table.view.clone());
         let compute = move || match current {
@@ -142,6 +147,11 @@ impl Routes {
             && (previous.view.digest() == view.digest() || previous.view.version() > view.version())
         {
             return Ok(previous.view.clone());
+        }
+
+        // A node of release 0.5.0 sends no keys, which must not end a revocation.
+        if !revoked_nodes.is_empty() {
+            self.endpoint.trust().set_revoked_keys(revoked_nodes.into_iter().collect());
         }
 
         let view = Arc::new(view);

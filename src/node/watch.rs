@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use dynamomini_handles::NodeHandles;
+use dynamomini_placement::view::ClusterView;
 use dynamomini_transport::{ConnectionNumber, Peer};
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::rpc::Reply;
@@ -11,6 +12,12 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::limits;
+
+/// Describes a view to a client. A revocation changes the layout version, and therefore ends the long polls.
+pub(crate) fn view_reply(view: &ClusterView) -> Reply {
+    let revoked_nodes = view.catalog().revocations.keys.iter().filter(|(_, revocation)| revocation.is_node());
+    Reply::View(view.info().clone(), revoked_nodes.map(|(key, _)| *key).collect())
+}
 
 /// The long polls that are currently waiting. Their total number is limited, and each waiting poll occupies one *slot*.
 /// A connection can occupy only one slot, so that a single client cannot take all of them.
@@ -53,7 +60,7 @@ impl Watchers {
             () = base.env.stopped() => Ok(Reply::Unchanged),
             () = peer.closed() => Ok(Reply::Unchanged),
             () = slot.replaced.cancelled() => Ok(Reply::Unchanged),
-            view = base.views.wait_for_change(known) => Ok(Reply::View(view.info().clone())),
+            view = base.views.wait_for_change(known) => Ok(view_reply(&view)),
             () = sleep_until(deadline.min(Instant::now() + limits::WATCH_MAX)) => Ok(Reply::Unchanged),
         }
     }

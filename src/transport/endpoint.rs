@@ -16,12 +16,12 @@ use tokio::sync::{Notify, mpsc};
 use crate::accept::ConnectionSources;
 use crate::chain::ChainLink;
 use crate::connection::{Connection, ConnectionParts, ConnectionShared};
-use crate::counters::NetCounters;
+use crate::counters::{HandshakeFailure, NetCounters};
 use crate::duplex::{Duplex, Offers};
 use crate::duplication::{Allowances, DuplicatingSocket};
 use crate::error::{CloseCode, NetError, connection_lost, handshake_failure};
 use crate::established::{Authenticator, Established, Rejection, ReleaseError};
-use crate::identity::Certificate;
+use crate::identity::{Certificate, Identity};
 use crate::keepalive::Keepalive;
 use crate::release::too_old_message;
 use crate::runtime::EnvRuntime;
@@ -293,6 +293,10 @@ impl Endpoint {
         })?;
         self.0.authenticator.outgoing(quic, started).map_err(|Rejection { kind, message }| {
             self.0.counters.record_handshake_failure(kind);
+            // For a client, a revoked node is like one that is down: the other nodes serve its requests.
+            if kind == HandshakeFailure::Revoked && !matches!(self.trust().material().identity(), Identity::Node(_)) {
+                return NetError::not_sent(&label, message);
+            }
             NetError::refused(&label, message, ConnectFailureCause::Certificate)
         })
     }

@@ -229,6 +229,7 @@ impl Message for Reply {
             | Self::Catalog(CatalogReply::Show(catalog) | CatalogReply::Changed(CatalogOutcome { catalog, .. })) => {
                 fields.catalog(catalog)
             }
+            Self::View(_, revoked_nodes) => fields.named("revoked_nodes", revoked_nodes),
             Self::Checkpoint(seen) => {
                 fields.named("redis_mapping", &mut seen.redis_mapping)?;
                 fields.named("lacks_redis_mapping", &mut seen.lacks_redis_mapping)

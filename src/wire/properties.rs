@@ -290,7 +290,7 @@ impl Reply {
             Self::Relayed(outcomes) => first(outcomes),
             // No wildcard, so that a new reply with per-key outcomes is not silently treated as a success.
             Self::Scan(_)
-            | Self::View(_)
+            | Self::View(..)
             | Self::Status(_)
             | Self::Reserved
             | Self::Gossip(_)

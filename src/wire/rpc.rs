@@ -248,8 +248,8 @@ pub enum Reply {
     Get(Vec<Result<KeyRead, ServeError>>),
     /// A page of a scan.
     Scan(ScanReply),
-    /// The description of the cluster.
-    View(ClusterInfo),
+    /// The description of the cluster, and the hashes of the revoked keys of nodes.
+    View(ClusterInfo, #[serde(skip)] Vec<[u8; 32]>),
     /// The node's status.
     Status(Box<NodeStatus>),
     /// One outcome for each record, in order.

@@ -80,7 +80,7 @@ impl ReleasedClient {
 
     pub(crate) async fn view(&mut self) -> ClusterInfo {
         match self.send(Request::View).await {
-            Reply::View(info) => info,
+            Reply::View(info, _) => info,
             other => panic!("{other:?}"),
         }
     }

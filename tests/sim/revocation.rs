@@ -244,6 +244,23 @@ fn nodes_join_and_return_after_a_node_was_revoked() {
 }
 
 #[test]
+fn clients_stop_trusting_a_revoked_node() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let (admin, client) = (cluster.pinned(1, 1).await, cluster.client(2).await);
+        let n3 = "n3".parse().unwrap();
+        assert!(client.key_hash_of(&n3).await.is_some());
+
+        revoke(&cluster, &admin, "node", "n3").await;
+        until("the client has disconnected from n3", async || client.key_hash_of(&n3).await.is_none()).await;
+        sleep(DETECTION_TIME).await;
+        assert_eq!(client.key_hash_of(&n3).await, None, "the client has connected again");
+        client.watch("k", WatchOptions::default()).begin().await.unwrap();
+        client.set("k", "v").await.unwrap();
+    });
+}
+
+#[test]
 fn expiry_closes_connections() {
     simulate(1, 0.0, |simulation| async move {
         let cluster = start(simulation, 3).await;

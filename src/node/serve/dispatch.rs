@@ -125,7 +125,7 @@ impl Serve {
                 Box::pin(find_duplicates(&core.coordinator, request, scope)).await.map(Reply::Duplicates)
             }
             Request::Relay(relay) => Box::pin(pass_on(&core.coordinator, relay, scope)).await.map(Reply::Relayed),
-            Request::View => Ok(Reply::View(core.view().info().clone())),
+            Request::View => Ok(crate::watch::view_reply(&core.view())),
             Request::Watch { digest: known } => match caller.peer {
                 Some(peer) => Box::pin(core.watchers.watch(&core.base, peer, known, scope.deadline)).await,
                 None => Err(ServeError::Invalid("watching the cluster view requires a QUIC connection".to_owned())),

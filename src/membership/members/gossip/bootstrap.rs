@@ -169,7 +169,7 @@ async fn request_cluster_info(endpoint: &Endpoint, address: std::net::SocketAddr
     let response = connection.request(REQUEST_TIMEOUT, |frame| Traced::untraced(Request::View).append_to(frame)).await;
     connection.close();
     match Reply::decode(&response.map_err(|error| error.to_string())?) {
-        Ok(Reply::View(info)) => Ok(info),
+        Ok(Reply::View(info, _)) => Ok(info),
         Ok(Reply::Error(error)) => Err(error.to_string()),
         Ok(_) => Err("unexpected response type".to_owned()),
         Err(error) => Err(error.to_string()),

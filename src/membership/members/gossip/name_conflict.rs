@@ -72,7 +72,7 @@ async fn last_address(gossip: &Gossip) -> Option<String> {
         for peer in gossip.peers.linked() {
             // The view comes first, because a peer can report its gossip members only after it has passed this check
             // itself. Members that start together would otherwise wait for each other.
-            let Some(Reply::View(info)) = request(gossip, peer, Request::View).await else { continue };
+            let Some(Reply::View(info, _)) = request(gossip, peer, Request::View).await else { continue };
             if let Some(member) = info.members.into_iter().find(|member| member.name == gossip.name) {
                 return Some(member.quic);
             }
