@@ -1,4 +1,5 @@
-//! Admits writes while a local server's disk has room for them. [`super::disk`] has the rules.
+//! Measures the server's memory and disk, and admits writes while a local server's disk has room for them.
+//! [`super::memory`] and [`super::disk`] have the rules.
 
 use redis::aio::MultiplexedConnection;
 
@@ -6,9 +7,27 @@ use crate::StoreError;
 use crate::redis::disk::{DiskSpace, Persistence, Purpose, locate};
 use crate::redis::failure::Failure;
 use crate::redis::link::Link;
+use crate::redis::memory::ServerMemory;
 use crate::redis::server::ServerInfo;
 
 impl Link {
+    pub(super) async fn measure_memory(&self) -> Result<ServerMemory, StoreError> {
+        let mut session = self.session().await?;
+        let server = ServerInfo::query_sections(&mut session.connection, &["memory"]).await;
+        let server = server.map_err(|error| self.handle_failure(&session, Failure::of(&error)))?;
+        let memory = ServerMemory::of(&server);
+        self.memory.lock().record(memory);
+        Ok(memory)
+    }
+
+    /// Keeps the state of the memory current after a write of this size.
+    pub(super) async fn charge_memory(&self, bytes: u64) {
+        let is_due = self.memory.lock().charge(bytes);
+        if is_due && let Err(error) = Box::pin(self.measure_memory()).await {
+            tracing::debug!(%error, "failed to measure the memory of Redis; will retry");
+        }
+    }
+
     /// Starts or stops watching the disk, according to the server's configuration. Returns a measurement if the disk is
     /// watched.
     pub(super) async fn watch_disk(&self, server: &ServerInfo) -> Option<DiskSpace> {

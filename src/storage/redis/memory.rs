@@ -7,10 +7,8 @@
 //! | 89% | caches take no new keys |
 //! | 100% | the server rejects new values, and only removals may use a reserve |
 
-use crate::redis::failure::Failure;
-use crate::redis::link::Link;
 use crate::redis::server::ServerInfo;
-use crate::{MemoryPressure, MemoryState, MemoryUsage, StoreError, limits};
+use crate::{MemoryPressure, MemoryState, MemoryUsage, limits};
 
 const EVICTION_PERCENT: u64 = 75;
 const THROTTLE_PERCENT: u64 = 80;
@@ -82,28 +80,9 @@ impl MemoryBudget {
     }
 
     /// Counts a write, and returns whether a new measurement is due.
-    fn charge(&mut self, bytes: u64) -> bool {
+    pub(super) fn charge(&mut self, bytes: u64) -> bool {
         self.spent = self.spent.saturating_add(bytes);
         self.limit.is_some_and(|limit| self.spent >= limit / SAMPLES_PER_LIMIT)
-    }
-}
-
-impl Link {
-    pub(super) async fn measure_memory(&self) -> Result<ServerMemory, StoreError> {
-        let mut session = self.session().await?;
-        let server = ServerInfo::query_sections(&mut session.connection, &["memory"]).await;
-        let server = server.map_err(|error| self.handle_failure(&session, Failure::of(&error)))?;
-        let memory = ServerMemory::of(&server);
-        self.memory.lock().record(memory);
-        Ok(memory)
-    }
-
-    /// Keeps the state of the memory current after a write of this size.
-    pub(super) async fn charge_memory(&self, bytes: u64) {
-        let is_due = self.memory.lock().charge(bytes);
-        if is_due && let Err(error) = Box::pin(self.measure_memory()).await {
-            tracing::debug!(%error, "failed to measure the memory of Redis; will retry");
-        }
     }
 }
 
