@@ -1,6 +1,7 @@
 //! Detects replicas that do not converge, keys that accumulate siblings, and tombstones that cannot be collected.
 
 use dynamomini_common::limits;
+use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::NodeName;
 use dynamomini_wire::examine::{NodeReport, OutOfDateMember, SiblingWarning};
 
@@ -24,7 +25,9 @@ pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
 fn blocked_tombstones(queries: &[QueryResult]) -> Option<Finding> {
     let blocked: Vec<&NodeReport> =
         responders(queries).map(|(_, report)| report).filter(|report| report.details.gc.blocked.is_some()).collect();
-    let reason = blocked.first()?.details.gc.blocked.as_ref()?;
+    // Only the other members know when they will continue without a member whose storage is down.
+    let informed = blocked.iter().min_by_key(|report| report.storage.health == StorageHealth::Down)?;
+    let reason = informed.details.gc.blocked.as_ref()?;
     let counts = list(blocked.iter().map(|report| format!("{} on {}", report.details.gc.tombstones, report.node)));
     let forecasts = blocked.iter().filter_map(|report| Some((report.details.memory_lasts_ms?, &report.node)));
     let forecast = forecasts.min().map_or_else(String::new, |(lasts_ms, node)| {
@@ -54,6 +57,9 @@ fn out_of_date(queries: &[QueryResult]) -> Option<Finding> {
     } else {
         format!("the other members collect tombstones without {member}, and accept none of its records")
     };
+    let is_storage_down = responders(queries)
+        .any(|(query, report)| query.node == *member && report.storage.health == StorageHealth::Down);
+    let action = if is_storage_down { "repair the storage of" } else { "start" };
     Some(Finding {
         kind: Kind::MemberOutOfDate,
         severity: Severity::Warning,
@@ -61,7 +67,7 @@ fn out_of_date(queries: &[QueryResult]) -> Option<Finding> {
         summary: format!("{member} is out of date after a long absence"),
         evidence,
         remedy: format!(
-            "start {member}, and it catches up automatically; if it is permanently lost, run \
+            "{action} {member}, and it catches up automatically; if it is permanently lost, run \
              `dynamomini cluster replace {member} NEW` or `dynamomini cluster remove {member}`"
         ),
     })

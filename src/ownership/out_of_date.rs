@@ -1,7 +1,8 @@
 //! Changes the catalog's entry for the member that is out of date. See `docs/design/absent-members.md`.
 //!
 //! 1. The other members record that a member is *absent*, and collect garbage without it.
-//! 2. The member learns of that when it is back. It stops serving reads, and records that it is *returning*.
+//! 2. The member learns of that when it is back. It stops serving reads, and records that it is *returning* as soon
+//!    as its storage works.
 //! 3. It discards its outdated records, and removes the entry. It then catches up like a store that was rolled back.
 
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use dynamomini_wire::layout::LayoutRequest;
 use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
+use crate::failed::is_storage_down;
 use crate::{Rebalancer, poll_interval, propose, request_node, wait_for_change};
 
 /// The timeout for each step of a change of the catalog.
@@ -145,6 +147,10 @@ async fn step_of_return(
     // If this node was absent again in the meantime, the catalog has another entry, and the comparison is void.
     let is_current = |view: &ClusterView| view.catalog().out_of_date == Some(entry);
     if !entry.is_returning {
+        // The rounds wait for a returning member.
+        if is_storage_down(rebalancer, rebalancer.id) {
+            return Err("the storage is down".to_owned());
+        }
         change(rebalancer, &is_current, &|_| Some(OutOfDate { is_returning: true, ..entry })).await
     } else if progress.discarded_under != Some(entry) {
         discard_records(&rebalancer.repairer, entry).await?;

@@ -7,7 +7,7 @@ use dynamomini::types::{Consistency, Namespace, NamespacePolicy};
 use dynamomini_doctor::{Finding, Kind};
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_placement::layout::Change;
-use dynamomini_storage::Durability;
+use dynamomini_storage::{DiskFaults, Durability};
 use dynamomini_wire::examine::{ExamineReply, ExamineRequest};
 use tokio::time::{Instant, sleep};
 
@@ -124,6 +124,32 @@ fn member_returns_after_crash_pause_or_partition() {
                 _ => cluster.isolate(absent, false),
             }
             assert_returns(&cluster, absent).await;
+        });
+    }
+}
+
+/// The member stays connected and learns of its entry, but must not hold up the rounds by returning too early.
+#[test]
+fn member_is_left_out_while_its_disk_hangs() {
+    for hung in 1..=3 {
+        simulate(17, 0.0, move |simulation| async move {
+            let cluster =
+                start_filled(simulation, Setup { durability: Some(Durability::EveryBatch), ..setup(3) }).await;
+            cluster.host(hung).disk.set_faults(DiskFaults { hung: true, ..DiskFaults::default() });
+            wait_until("the member has noticed its disk", async || !cluster.is_ready(hung)).await;
+            let present: Vec<usize> = (1..=3).filter(|number| *number != hung).collect();
+            delete_and_collect(&cluster, &present).await;
+
+            for number in 1..=3 {
+                let absent = cluster.node(number).local().view().catalog().absent_member();
+                assert_eq!(absent, Some(ClusterHash::node_id(&node(hung))), "at n{number}");
+            }
+            assert!(!cluster.is_ready(hung));
+            let replies = cluster.listeners.connection(hung).pipeline(&["GET 0deleted".to_owned()]).await;
+            assert!(matches!(replies[..], [Reply::Error(_)]), "{replies:?}");
+
+            cluster.host(hung).disk.set_faults(DiskFaults::default());
+            assert_returns(&cluster, hung).await;
         });
     }
 }

@@ -242,6 +242,12 @@ impl PeerSnapshot {
         self.health.is_some_and(|health| health.storage == StorageHealth::Down)
     }
 
+    /// Returns the time for which the member has been running and reporting that its storage is down.
+    pub fn storage_down_for(&self) -> Option<Duration> {
+        let health = self.health.filter(|health| health.is_reachable() && health.storage == StorageHealth::Down)?;
+        Some(health.since.elapsed())
+    }
+
     /// Returns the member's storage health, which is assumed to be `Ok` if unknown.
     pub fn storage(&self) -> StorageHealth {
         if self.is_out_of_date {

@@ -1,5 +1,5 @@
 //! The conditions under which a member that is down may be recorded as out of date, so that the rounds continue without
-//! it. `docs/design/absent-members.md` explains why they are sufficient.
+//! it. `docs/design/absent-members.md` explains why they are sufficient. A member whose storage is down counts as down.
 //!
 //! The member discards its records when it returns. Every write that a quorum has acknowledged must therefore be stored
 //! elsewhere too, including the writes that the member may be serving behind a network partition.
@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use dynamomini_common::env::millis;
 use dynamomini_handles::NodeHandles;
+use dynamomini_membership::members::peer::PeerSnapshot;
 use dynamomini_model::types::NodeId;
 use dynamomini_placement::view::ClusterView;
 use dynamomini_wire::gc::AbsenceReport;
@@ -18,11 +19,26 @@ use crate::gc::grace_period;
 /// The smallest cluster that has a majority without one member.
 const VOTERS_MIN: usize = 3;
 
-/// Returns the one member that this node cannot reach, or else the reason why no member may be left out. The reason
+/// Checks whether a member's storage has been down for long enough that the member counts as down.
+pub(super) fn has_storage_outage(base: &NodeHandles, peer: &PeerSnapshot) -> bool {
+    let grace = base.reap_after.map(grace_period);
+    peer.storage_down_for().zip(grace).is_some_and(|(down_for, grace)| down_for >= grace)
+}
+
+/// Returns the time for which a member has been disconnected or its storage has been down, without interruption.
+fn absent_for(base: &NodeHandles, member: NodeId) -> Option<Duration> {
+    let disconnected = base.peers.disconnection(member).map(|failure| Duration::from_millis(failure.duration_ms));
+    disconnected.max(base.peer(member).storage_down_for())
+}
+
+/// Returns the one member that is down for this node, or else the reason why no member may be left out. The reason
 /// continues the sentence "a member is down".
 pub fn candidate(base: &NodeHandles, view: &ClusterView) -> Result<NodeId, String> {
     let out_of_date = view.catalog().out_of_date.map(|entry| entry.member);
-    let mut missing = view.others().filter(|member| !base.peer(*member).is_connected() || Some(*member) == out_of_date);
+    let mut missing = view.others().filter(|member| {
+        let peer = base.peer(*member);
+        !peer.is_connected() || has_storage_outage(base, &peer) || Some(*member) == out_of_date
+    });
     let Some(member) = missing.next() else { return Err("but has reconnected".to_owned()) };
     // With fallback nodes, any two members can form a quorum for any key.
     if let Some(second) = missing.next() {
@@ -54,8 +70,7 @@ pub(super) fn report(repairer: &Repairer, member: NodeId) -> Result<AbsenceRepor
     let (Some(reap_after), Some(out_of_date_after)) = (repairer.reap_after, repairer.out_of_date_after) else {
         return Err("storage.out_of_date_after_ms is 0");
     };
-    let absent_ms = repairer.peers.disconnection(member).map_or(0, |failure| failure.duration_ms);
-    let absent = Duration::from_millis(absent_ms);
+    let absent = absent_for(repairer, member).unwrap_or_default();
     if absent < grace_period(reap_after) {
         return Err("the member was connected recently");
     }
@@ -63,13 +78,13 @@ pub(super) fn report(repairer: &Repairer, member: NodeId) -> Result<AbsenceRepor
 
     let is_urgent = repairer.replica.is_memory_tight() && absent >= reap_after;
     let is_due = (absent >= out_of_date_after || is_urgent) && has_due_tombstones(repairer);
-    Ok(AbsenceReport { absent_ms, synced_ms: millis(synced.elapsed()), is_due })
+    Ok(AbsenceReport { absent_ms: millis(absent), synced_ms: millis(synced.elapsed()), is_due })
 }
 
 /// Returns the time until a member has been absent for `storage.out_of_date_after_ms`. The countdown begins once the
 /// absence has lasted as long as a tombstone must be kept anyway.
 pub(super) fn time_left(base: &NodeHandles, member: NodeId) -> Option<Duration> {
-    let absent = Duration::from_millis(base.peers.disconnection(member)?.duration_ms);
+    let absent = absent_for(base, member)?;
     let out_of_date_after = base.out_of_date_after?;
     (base.reap_after?..out_of_date_after).contains(&absent).then(|| out_of_date_after.saturating_sub(absent))
 }

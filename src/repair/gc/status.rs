@@ -127,7 +127,7 @@ fn down_problem(repairer: &Repairer) -> String {
 /// Returns the first obstacle that this node can see.
 pub(super) fn obstacle(repairer: &Repairer) -> Option<(Blocker, String)> {
     let view = repairer.view();
-    let find = |blocker, problem: &str, applies: fn(&PeerSnapshot) -> bool| {
+    let find = |blocker, problem: &str, applies: &dyn Fn(&PeerSnapshot) -> bool| {
         let member = other_participants(&view).find(|member| applies(&repairer.peer(*member)))?;
         Some((blocker, format!("{} {problem}", view.name_of(member))))
     };
@@ -139,12 +139,17 @@ pub(super) fn obstacle(repairer: &Repairer) -> Option<(Blocker, String)> {
         let description = "an ownership change is in progress".to_owned();
         view.layout().next.is_some().then_some((Blocker::OwnershipChange, description))
     };
+    let storage_outage = || {
+        let problem = format!("reports that its storage {}", down_problem(repairer));
+        find(Blocker::StorageUnhealthy, &problem, &|peer| absence::has_storage_outage(repairer, peer))
+    };
 
-    find(Blocker::MemberDown, &down_problem(repairer), |peer| !peer.is_connected())
+    find(Blocker::MemberDown, &down_problem(repairer), &|peer| !peer.is_connected())
         .or_else(change)
         .or_else(own_storage)
+        .or_else(storage_outage)
         .or_else(|| {
-            find(Blocker::StorageUnhealthy, "is catching up or has an unhealthy store", |peer| {
+            find(Blocker::StorageUnhealthy, "is catching up or has an unhealthy store", &|peer| {
                 !is_healthy(peer.storage())
             })
         })
