@@ -45,6 +45,8 @@ impl Watches {
 /// Waits for the next change or error.
 async fn receive(watch: &mut Watch, reported: &RefCell<BTreeSet<Bytes>>) {
     match watch.next().await {
+        // The bystanders create and delete a key of their own in every namespace.
+        Ok(Some(change)) if change.key.ends_with(b":bystander") => {}
         Ok(Some(change)) if change.found.exists() => drop(reported.borrow_mut().insert(change.key)),
         // A consensus round that has decided against a write can leave a record without a value.
         Ok(Some(_)) => {}
