@@ -234,7 +234,7 @@ fn redis_alerts(resources: &[ResourceUsage]) -> Vec<StorageAlert> {
         Some(_) => {}
     }
     if find(Resource::Disk).is_some_and(|usage| usage.used >= usage.limit) {
-        let evidence = "the data takes more than a third of the space that other files leave; writes stop at half, so that a rewrite still fits";
+        let evidence = "the data takes more than two thirds of the space that it may use; the rest of the disk is needed for rewrites and snapshots";
         let remedy = "free up space on the disk of the Redis server, use a larger disk, add nodes, or delete keys";
         alerts.push(StorageAlert::new(AlertKind::DiskLow, evidence, remedy));
     }
