@@ -194,7 +194,7 @@ async fn start(
     let lock = startup.step(async || lock_data_dir(&config.data_dir)).await?;
     let mut reloader = Reloader::new(config);
     let endpoint = startup.step(async || bind(env, config)).await?;
-    let redis = startup.step(async || redis::bind(config).await).await?;
+    let redis = startup.step(async || redis::bind(config)).await?;
     reloader.users = redis.as_ref().and_then(|(_, settings)| settings.users.clone());
     let cluster = discover_cluster(env, config, &endpoint, startup).await?;
     let mut gossip = startup.step(async || parts::gossip(config, &endpoint, address)).await?;
@@ -210,7 +210,6 @@ async fn start(
     node.limit_memory(MemoryProbe::system(config.storage.memory_limit));
     node.make_atomic(config.atomic_namespaces.clone());
     node.set_redis_databases(config.redis_databases.clone());
-    admin_state.set_node(node.observer());
     warn_about_ignored_namespaces(config, &node.local().view());
     let redis_tasks = env.child();
     match redis {
@@ -219,6 +218,8 @@ async fn start(
         // commands to the owners of a key.
         None => drop(dynamomini_resp::register_interpreter(&node.local(), redis::script_limits(config), env)),
     }
+    // The Redis port must be open before the node reports that it is ready.
+    admin_state.set_node(node.observer());
     tracing::info!(
         node = %config.name, cluster = %config.cluster, quic = %config.listen.quic, admin = %address,
         version = env!("CARGO_PKG_VERSION"), "node started"

@@ -9,9 +9,9 @@ use dynamomini_resp::{GapPolicy, Mode, PipelineOrder, RespListener, ScriptSettin
 
 /// Binds the Redis port, if one is configured, and loads the users file. This runs before the node starts, so that
 /// neither step can fail after the node has joined the cluster.
-pub(super) async fn bind(config: &NodeConfig) -> anyhow::Result<Option<(RespListener, Settings)>> {
+pub(super) fn bind(config: &NodeConfig) -> anyhow::Result<Option<(RespListener, Settings)>> {
     let Some(listener_config) = &config.redis else { return Ok(None) };
-    let listener = RespListener::bind(listener_config.address, listener_config.tls).await?;
+    let listener = RespListener::bind(listener_config.address, listener_config.tls)?;
 
     let derived = || derived_address(listener.local_addr(), config.advertise.quic.as_ref());
     let settings = Settings {

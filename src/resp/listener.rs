@@ -10,7 +10,7 @@ use dynamomini_common::env::Env;
 use dynamomini_node::{DisconnectReason, LocalClient};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::access::Access;
@@ -26,8 +26,11 @@ use crate::{connection, limits};
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The interval at which a closed port checks whether its outage has ended.
 const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// The delay after the port could not be bound again.
+/// The delay after the port could not be opened.
 const BIND_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The number of connections that may wait to be accepted. This is the default of Redis.
+const BACKLOG: u32 = 511;
 
 /// An error from starting the Redis listener.
 #[derive(Debug, thiserror::Error)]
@@ -47,14 +50,14 @@ pub enum RedisError {
     Tls(String),
 }
 
-/// A Redis listener that is bound but not serving yet.
+/// A Redis listener that is bound but not serving yet. It refuses connections, because a node can wait for its storage
+/// indefinitely, and clients that had connected would wait with it.
 #[derive(Debug)]
 pub struct RespListener {
-    listener: TcpListener,
+    socket: TcpSocket,
     address: SocketAddr,
     /// `None` if connections are unencrypted.
     tls: Option<Arc<TlsConfig>>,
-    bound_at: Instant,
 }
 
 impl RespListener {
@@ -62,21 +65,21 @@ impl RespListener {
     ///
     /// # Errors
     /// Fails if the address cannot be bound, or if `tls` is not set and the address is not a loopback address.
-    pub async fn bind(address: SocketAddr, tls: bool) -> Result<Self, RedisError> {
+    pub fn bind(address: SocketAddr, tls: bool) -> Result<Self, RedisError> {
         let bind_error = |source: io::Error| match source.kind() {
             io::ErrorKind::AddrInUse => RedisError::InUse(address),
             _ => RedisError::Socket { address, source },
         };
 
-        let listener = TcpListener::bind(address).await.map_err(bind_error)?;
-        let address = listener.local_addr().map_err(bind_error)?;
+        let socket = bind_socket(address).map_err(bind_error)?;
+        let address = socket.local_addr().map_err(bind_error)?;
         if !tls && !address.ip().is_loopback() {
             return Err(RedisError::Tls(
                 "certificates are required unless the address is a loopback address".to_owned(),
             ));
         }
 
-        Ok(Self { listener, address, tls: tls.then(Arc::default), bound_at: Instant::now() })
+        Ok(Self { socket, address, tls: tls.then(Arc::default) })
     }
 
     /// Returns the bound address.
@@ -87,15 +90,39 @@ impl RespListener {
     /// Starts serving Redis clients on behalf of `node`. The tasks are spawned in `env`, and run until `env` is
     /// stopped.
     pub fn serve(self, node: LocalClient, settings: Settings, env: &Env) {
-        if self.bound_at.elapsed() > settings.timeout {
-            // Close the connections that have queued up during a slow start, because their clients may have given up on
-            // the commands that they sent. The socket is non-blocking, so `accept` fails once the queue is empty.
-            let socket = SockRef::from(&self.listener);
-            let connections = std::iter::from_fn(|| socket.accept().ok()).take(limits::REDIS_CONNECTIONS_MAX).count();
-            tracing::debug!(connections, "closed the Redis connections that were opened during startup");
+        let Self { socket, address, tls } = self;
+        let server = new_server(node, settings, address.port(), env);
+        let listener = socket.listen(BACKLOG);
+        env.spawn("redis/accept", async move {
+            let serving = async {
+                let listener = retry_open(listener, address).await;
+                accept(listener, address, tls, &server).await;
+            };
+            server.env.until_stopped(serving).await;
+        });
+    }
+}
+
+fn bind_socket(address: SocketAddr) -> io::Result<TcpSocket> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    Ok(socket)
+}
+
+fn open(address: SocketAddr) -> io::Result<TcpListener> {
+    bind_socket(address)?.listen(BACKLOG)
+}
+
+/// Returns the listener of a first attempt to open the port, or of the first later one that succeeds.
+async fn retry_open(mut attempt: io::Result<TcpListener>, address: SocketAddr) -> TcpListener {
+    loop {
+        match attempt {
+            Ok(listener) => return listener,
+            Err(error) => tracing::warn!(%address, %error, "failed to open the Redis port; will retry"),
         }
-        let server = new_server(node, settings, self.address.port(), env);
-        env.spawn("redis/accept", accept(self, server));
+        sleep(BIND_RETRY_DELAY).await;
+        attempt = open(address);
     }
 }
 
@@ -129,21 +156,16 @@ fn new_server(node: LocalClient, settings: Settings, port: u16, env: &Env) -> Ar
     Server::new(node, scripts, settings, port, env)
 }
 
-async fn accept(mut redis: RespListener, server: Arc<Server>) {
-    let env = server.env.clone();
+async fn accept(mut listener: TcpListener, own_address: SocketAddr, tls: Option<Arc<TlsConfig>>, server: &Arc<Server>) {
+    let env = &server.env;
     loop {
         let accepted = tokio::select! {
             biased;
-            () = env.stopped() => return,
             () = server.wait_for_full_outage() => {
-                redis = tokio::select! {
-                    biased;
-                    () = env.stopped() => return,
-                    reopened = close_during_outage(redis, &server) => reopened,
-                };
+                listener = close_during_outage(listener, own_address, server).await;
                 continue;
             }
-            accepted = redis.listener.accept() => accepted,
+            accepted = listener.accept() => accepted,
         };
 
         let (stream, address) = match accepted {
@@ -156,7 +178,7 @@ async fn accept(mut redis: RespListener, server: Arc<Server>) {
         };
 
         let server = server.clone();
-        let tls = redis.tls.clone();
+        let tls = tls.clone();
         let id = server.next_connection_id();
         env.spawn("redis/connection", async move {
             if let Err(error) = handle_connection(stream, address, id, tls, &server).await {
@@ -168,23 +190,15 @@ async fn accept(mut redis: RespListener, server: Arc<Server>) {
 
 /// Refuses connections, as a crashed Redis does, until the node can serve a database again. Libraries such as ioredis fail
 /// their pending commands only if their attempts to connect fail, and would otherwise send them when the outage ends.
-async fn close_during_outage(redis: RespListener, server: &Server) -> RespListener {
-    let RespListener { listener, address, tls, bound_at } = redis;
+async fn close_during_outage(listener: TcpListener, address: SocketAddr, server: &Server) -> TcpListener {
     drop(listener);
     tracing::warn!(%address, "closing the Redis port, because most owners of every database are unreachable");
     while server.has_full_outage() {
         sleep(OUTAGE_CHECK_INTERVAL).await;
     }
-    loop {
-        match TcpListener::bind(address).await {
-            Ok(listener) => {
-                tracing::info!(%address, "reopened the Redis port");
-                return RespListener { listener, address, tls, bound_at };
-            }
-            Err(error) => tracing::warn!(%address, %error, "failed to reopen the Redis port; will retry"),
-        }
-        sleep(BIND_RETRY_DELAY).await;
-    }
+    let listener = retry_open(open(address), address).await;
+    tracing::info!(%address, "reopened the Redis port");
+    listener
 }
 
 /// Enforces the connection limit, performs the TLS handshake if needed, and serves the client.

@@ -114,20 +114,16 @@ async fn counter_is_exact_while_nodes_are_killed_and_paused() {
 }
 
 #[tokio::test]
-async fn slow_start_closes_queued_connections() {
-    let listener = RespListener::bind("127.0.0.1:0".parse().unwrap(), false).await.unwrap();
+async fn starting_node_refuses_connections() {
+    let listener = RespListener::bind("127.0.0.1:0".parse().unwrap(), false).unwrap();
     let address = listener.local_addr();
-    let connect = async || resp_client::Connection::new(tokio::net::TcpStream::connect(address).await.unwrap());
-    let mut queued = connect().await;
-    queued.send(&["PING"]).await.unwrap();
+    assert_eq!(TcpStream::connect(address).unwrap_err().kind(), std::io::ErrorKind::ConnectionRefused);
 
-    // With this timeout, every start is slow.
-    let settings = Settings { timeout: Duration::from_nanos(1), ..Settings::default() };
     let cluster = inprocess::Cluster::start(inprocess::Setup::default()).await;
     let (node, env) = cluster.node(0);
-    listener.serve(node.local(), settings, env);
-    assert!(queued.receive().await.is_err());
-    assert_eq!(connect().await.call("PING").await.to_string(), "PONG");
+    listener.serve(node.local(), Settings::default(), env);
+    let mut connection = resp_client::Connection::new(tokio::net::TcpStream::connect(address).await.unwrap());
+    assert_eq!(connection.call("PING").await.to_string(), "PONG");
 }
 
 #[tokio::test]
