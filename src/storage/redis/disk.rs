@@ -7,7 +7,7 @@
 //! | write | must leave free |
 //! |---|---|
 //! | new values | the space for these copies, and the reserve |
-//! | removals, and updates of system records | the space for the snapshots or a running rewrite, and a quarter of the reserve |
+//! | removals, and updates of system records | the space for the next snapshot or a running rewrite, and a quarter of the reserve |
 //!
 //! A copy counts as large as the data in memory. The size of the current files is no bound, because it depends on the
 //! compression, which can be turned off at any time.
@@ -123,22 +123,18 @@ impl DiskSpace {
         if self.snapshot.is_some() { 3 } else { 2 }
     }
 
-    /// Returns the free space that the server needs for the next copy, and for bringing its snapshot up to date.
-    fn needed_for_copies(&self) -> u64 {
-        let snapshot_growth = self.snapshot.map_or(0, |size| self.file.data.saturating_sub(size));
-        self.file.data.saturating_sub(self.copied) + snapshot_growth
-    }
-
     /// Returns the bytes that writes may append.
     pub(super) fn room_for(&self, purpose: Purpose) -> u64 {
+        let next_copy = self.file.data.saturating_sub(self.copied);
         let may_copy = self.snapshot.is_some() || self.file.is_rewriting || self.file.is_saving;
         match purpose {
             Purpose::Values => {
-                // The next rewrite may enlarge the file, and a new value makes each copy larger.
-                let file_growth = self.file.data.saturating_sub(self.file.size);
-                self.free.saturating_sub(self.needed_for_copies() + file_growth + self.reserve()) / self.copies()
+                // Each file may grow to the size of the data when it is replaced, and a new value makes each copy larger.
+                let growth = |size: u64| self.file.data.saturating_sub(size);
+                let needed = next_copy + growth(self.file.size) + self.snapshot.map_or(0, growth);
+                self.free.saturating_sub(needed + self.reserve()) / self.copies()
             }
-            Purpose::Removal if may_copy => self.free.saturating_sub(self.needed_for_copies() + self.reserve() / 4),
+            Purpose::Removal if may_copy => self.free.saturating_sub(next_copy + self.reserve() / 4),
             Purpose::Removal => self.free.saturating_sub(self.reserve() / 4),
         }
     }
@@ -302,9 +298,9 @@ mod tests {
         let unsaved = DiskSpace { snapshot: Some(0), ..disk(300, 300, 300) };
         let saved = DiskSpace { free: unsaved.free - 300 * MIB, snapshot: Some(300 * MIB), ..unsaved };
         let saving = DiskSpace { free: saved.free - 200 * MIB, copied: 200 * MIB, ..saved };
-        for space in [unsaved, saved, saving] {
+        for (space, removals) in [(unsaved, 575), (saved, 275), (saving, 275)] {
             assert_eq!(space.room_for(Purpose::Values), 200 * MIB / 3);
-            assert_eq!(space.room_for(Purpose::Removal), 275 * MIB);
+            assert_eq!(space.room_for(Purpose::Removal), removals * MIB);
         }
     }
 
