@@ -9,6 +9,7 @@ use futures_util::FutureExt;
 use redis::Value;
 
 use crate::contract::{eventually, get, put, storage_key};
+use crate::redis::link::DATA_DIR_FAILED_AFTER;
 use crate::redis::test_server::{TestServer, free_port, open};
 use crate::redis::tests::{ALWAYS, EVERY_SECOND, inner, is_healthy, write_succeeds};
 use crate::redis::{CLOSE_TIMEOUT, READS_EXPECTING_MISS};
@@ -370,4 +371,24 @@ async fn restart_keeps_epoch_if_standby_cannot_have_missed_writes() {
     service.promote_standby().await;
     service.move_address();
     assert_eq!(service.open().await.epoch(), epoch);
+}
+
+#[tokio::test]
+async fn failed_data_directory_takes_the_store_down() {
+    let Some(server) = TestServer::start(&[]).await else { return };
+    let engine = server.open().await;
+    let link = &inner(&engine).link;
+    let data_dir = link.position_file.path().parent().unwrap();
+    std::fs::remove_dir_all(data_dir).unwrap();
+    std::fs::write(data_dir, "not a directory").unwrap();
+
+    link.refresh_server_info().await;
+    assert!(!matches!(engine.health(), Health::Down { .. }), "a single failure is tolerated");
+    *link.unsaved_since.lock().as_mut().unwrap() -= DATA_DIR_FAILED_AFTER;
+    assert!(matches!(engine.health(), Health::Down { reason } if reason.contains("data directory")));
+
+    std::fs::remove_file(data_dir).unwrap();
+    std::fs::create_dir(data_dir).unwrap();
+    link.refresh_server_info().await;
+    eventually("the store is healthy", async || engine.health() == Health::Ok).await;
 }

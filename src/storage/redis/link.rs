@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use dynamomini_common::disk_wait::DiskWait;
 use dynamomini_common::env::Env;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::Epoch;
@@ -26,6 +27,7 @@ use redis::{AsyncConnectionConfig, Client, ClientTlsConfig, ConnectionAddr, Into
 use tokio::time::Instant;
 
 use crate::epoch::{SavedPosition, StoragePosition};
+use crate::error::is_full;
 use crate::health::{Fault, HealthMonitor};
 use crate::position_file::PositionFile;
 use crate::redis::audit::{RECORDS_MISSING, audit};
@@ -38,7 +40,11 @@ use crate::redis::sentinel::{Comparison, Sentinel};
 use crate::redis::server::ServerInfo;
 use crate::redis::write_cache::WriteCache;
 use crate::redis::{durability, scripts};
-use crate::{OpenError, RedisConfig, RedisSecrets, RedisTls, StoreError, epoch, limits};
+use crate::{Health, OpenError, RedisConfig, RedisSecrets, RedisTls, StoreError, epoch, limits};
+
+/// The time after which a position file that cannot be written means that the data directory has failed. It covers several
+/// attempts.
+pub(super) const DATA_DIR_FAILED_AFTER: Duration = Duration::from_secs(30);
 
 /// Opens connections to the server, with the configured address, credentials and timeouts.
 #[derive(Debug)]
@@ -231,6 +237,10 @@ pub(super) struct Link {
     pub(super) scripts: Scripts,
     pub(super) monitor: HealthMonitor,
     pub(super) position_file: PositionFile,
+    /// Limits the wait for the position file.
+    pub(super) local_disk: DiskWait,
+    /// The time since which the position file could not be written, unless its disk was only full.
+    pub(super) unsaved_since: Arc<Mutex<Option<Instant>>>,
     pub(super) hash: ClusterHash,
     pub(super) env: Env,
     pub(super) epoch: AtomicU64,
@@ -321,7 +331,7 @@ impl Link {
     }
 
     /// Writes the current position to the position file.
-    pub(super) async fn save_position(&self, state: &ReconnectState, clean: bool) -> std::io::Result<()> {
+    pub(super) fn save_position(&self, state: &ReconnectState, clean: bool) -> BoxFuture<'static, std::io::Result<()>> {
         let sentinel = &state.sentinel;
         let position = StoragePosition {
             epoch: self.epoch(),
@@ -334,8 +344,42 @@ impl Link {
 
         let file = self.position_file.clone();
         let hash = self.hash;
-        let saved = self.env.blocking(move || file.save(&position_record, &hash)).await;
-        saved.unwrap_or_else(|| Err(std::io::Error::other("the process is shutting down")))
+        let env = self.env.clone();
+        Box::pin(async move {
+            let saved = env.blocking(move || file.save(&position_record, &hash)).await;
+            saved.unwrap_or_else(|| Err(std::io::Error::other("the process is shutting down")))
+        })
+    }
+
+    /// Updates the position file of a running store, without waiting for a disk that hangs. An outdated file is safe: it
+    /// only causes an unnecessary epoch renewal when the store is opened again.
+    pub(super) async fn update_position(&self, state: &ReconnectState) {
+        let saving = self.save_position(state, false);
+        let path = self.position_file.path().to_owned();
+        let unsaved_since = self.unsaved_since.clone();
+        let update = async move {
+            unsaved_since.lock().get_or_insert_with(Instant::now);
+            let saved = saving.await;
+            if let Err(error) = &saved {
+                tracing::warn!(%error, path = %path.display(), "failed to write the position file; will retry");
+            }
+            if saved.as_ref().err().is_none_or(is_full) {
+                *unsaved_since.lock() = None;
+            }
+        };
+        if let Err(error) = self.local_disk.run(&self.env, "store/position", update).await {
+            tracing::debug!(%error, "failed to write the position file; will retry");
+        }
+    }
+
+    /// Returns the health of the store. A node cannot save layouts without its data directory, so a failure of that
+    /// directory counts like one of the server.
+    pub(super) fn health(&self) -> Health {
+        if self.unsaved_since.lock().is_some_and(|since| since.elapsed() >= DATA_DIR_FAILED_AFTER) {
+            let path = self.position_file.path().display();
+            return Health::Down { reason: format!("cannot write {path}; check the disk of the data directory") };
+        }
+        self.monitor.health()
     }
 
     pub(super) fn current_session(&self) -> Option<ServerSession> {
@@ -455,11 +499,7 @@ impl Link {
 
         state.highest_commits.fetch_max(commits, Ordering::AcqRel);
         state.server = server;
-        if let Err(error) = self.save_position(state, false).await {
-            // The next time the store is opened, the outdated file causes an epoch renewal. That renewal is unnecessary
-            // but safe.
-            tracing::warn!(%error, path = %self.position_file.path().display(), "failed to write the position file; will retry");
-        }
+        self.update_position(state).await;
 
         let epoch = state.sentinel.epoch;
         let fencing_token = state.sentinel.fencing_token;

@@ -282,7 +282,7 @@ impl Redis {
     }
 
     pub(super) fn health(&self) -> Health {
-        self.link.monitor.health()
+        self.link.health()
     }
 
     pub(super) fn latency(&self) -> Duration {
@@ -489,9 +489,7 @@ impl Link {
         if server.run_id() == state.server.run_id() {
             state.server = server;
         }
-        if let Err(error) = self.save_position(&state, false).await {
-            tracing::warn!(%error, path = %self.position_file.path().display(), "failed to write the position file; will retry");
-        }
+        self.update_position(&state).await;
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
+use dynamomini_common::disk_wait::DiskWait;
 use dynamomini_common::env::Env;
 use dynamomini_model::hash::ClusterHash;
 use parking_lot::Mutex;
@@ -92,6 +93,8 @@ pub(super) async fn open(
         session: Mutex::new(None),
         memory: Mutex::default(),
         disk: Mutex::default(),
+        local_disk: DiskWait::default(),
+        unsaved_since: Arc::default(),
         write_lock: tokio::sync::Mutex::new(()),
         batches: AtomicU64::new(0),
         reads_since_miss: AtomicU64::new(0),
