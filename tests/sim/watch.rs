@@ -110,12 +110,10 @@ impl Watcher {
             }
         };
         let caught_up = timeout(Duration::from_secs(600), catching_up).await.is_ok();
-        let differs = expected.iter().find(|(key, values)| self.reported.get(*key) != Some(values));
-        assert!(
-            caught_up,
-            "expected {differs:?}, but the watch reported {:?}",
-            differs.map(|(key, _)| self.reported.get(key))
-        );
+        for key in expected.keys().chain(self.reported.keys()) {
+            assert_eq!(self.reported.get(key), expected.get(key), "the last report of {key} is not its final state");
+        }
+        assert!(caught_up, "the watch did not catch up in time");
     }
 }
 
