@@ -39,7 +39,7 @@ use dynamomini_wire::blob::Blob;
 use dynamomini_wire::error::{ServeError, Verb};
 use dynamomini_wire::recovery::{DroppedReply, DroppedRequest, KeyVersions};
 use dynamomini_wire::rpc;
-use dynamomini_wire::rpc::{Fetched, ReplicaWrite};
+use dynamomini_wire::rpc::{Fetched, ReplicaWrite, Reply, Request};
 use dynamomini_wire::sync::TreeId;
 use futures_util::future::{BoxFuture, join_all};
 
@@ -47,7 +47,7 @@ use crate::quorum::ReplicaFailure;
 use crate::scope::RequestScope;
 use crate::{has_quorums, joint_quorums, policy, quorum_error, quorums};
 
-/// The number of whole records that are read from an owner in one request.
+/// The number of record headers that are read from an owner in one request.
 const FETCH_KEYS: usize = 16;
 
 /// The handling of versions that the cluster has deleted and garbage collected. Versions that were lost, or that come
@@ -228,7 +228,7 @@ async fn read_owners(
 }
 
 /// Reads the keys of restored records from an owner, and returns the states that it could read, with their indexes. A
-/// state is empty if the owner's record is missing.
+/// state is empty if the owner's record is missing, and may lack the contents of its values.
 async fn read_owner(
     base: &NodeHandles,
     node: NodeId,
@@ -236,15 +236,23 @@ async fn read_owner(
     indexes: &[usize],
     options: CallOptions,
 ) -> Vec<(usize, Siblings)> {
-    let fetch = async |indexes: &[usize], digest_only| {
+    let fetch = async |indexes: &[usize], digest_only: bool| {
         let keys = indexes.iter().map(|index| &records[*index].storage_key);
         if node == base.id {
-            let fetch = FetchOptions { digest_only, confirmed: false, header_only: false };
+            let fetch = FetchOptions { digest_only, confirmed: false, header_only: !digest_only };
             base.replica.fetch_served(keys.cloned().collect(), fetch, options.deadline).await.unwrap_or_default()
-        } else if base.serves(node, ReadScope::Any) {
-            base.peers.fetch(node, keys.map(key_ref).collect(), digest_only, options).await.unwrap_or_default()
-        } else {
+        } else if !base.serves(node, ReadScope::Any) {
             Vec::new()
+        } else if digest_only {
+            base.peers.fetch(node, keys.map(key_ref).collect(), true, options).await.unwrap_or_default()
+        } else {
+            let keys = keys.map(|key| (options.trace, key_ref(key))).collect();
+            let request = Request::FetchHeaders { keys, digest_only: false, confirmed: false };
+            match base.peers.request(node, request, options).await {
+                Ok(Reply::Fetch(fetched)) => fetched,
+                // The caller checks that enough other owners have responded.
+                Ok(_) | Err(_) => Vec::new(),
+            }
         }
     };
 
@@ -268,7 +276,7 @@ async fn read_owner(
     for chunk in differing.chunks(FETCH_KEYS) {
         for (index, fetched) in chunk.iter().zip(fetch(chunk, false).await) {
             if let Ok(Fetched::Record(Blob(stored))) = fetched
-                && let Ok(state) = record::decode(base.locator.hash(), &records[*index].storage_key.key, &stored)
+                && let Ok(state) = record::decode_header(&stored)
             {
                 states.push((*index, state));
             }
