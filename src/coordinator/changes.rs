@@ -17,7 +17,8 @@
 //!
 //! A node that was down may report an old value after another node has already reported the newer value. To correct
 //! this, a node reports every write that replaces one of its records, even if the client has already seen that write.
-//! The last report of a key is therefore the state to which the owners converge.
+//! The last report of a key is therefore the state to which the owners converge. A retry or a read may propose a value
+//! again without changing it. That is not reported if the value is older than the watch.
 //!
 //! Unlike the journal, a scan cannot tell whether a record replaced an older record. A scan therefore reads each
 //! changed key from a majority of the owners. It also repeats the changes that were made in the minute before the
@@ -36,7 +37,7 @@ use dynamomini_model::version::{Actor, Siblings, Stamp, Version};
 use dynamomini_model::{internal_key, record};
 use dynamomini_placement::quorum::Quorum;
 use dynamomini_placement::view::{Atomicity, ClusterView};
-use dynamomini_replica::journal::JournalPage;
+use dynamomini_replica::journal::{JournalEntry, JournalPage, WriteKind};
 use dynamomini_replica::read_gate::ReadScope;
 use dynamomini_replica::storage_error;
 use dynamomini_storage::StorageKey;
@@ -76,8 +77,23 @@ enum ChangeSource {
     /// The journal shows that the record replaced an older record, which this node may already have reported to the
     /// client.
     Replaced,
+    /// The journal shows only that the record's consensus proposal was stored again.
+    Repeated,
     /// A scan found the record.
     Scanned,
+}
+
+impl ChangeSource {
+    /// Returns the source of a key whose first entry in `page` is `first`.
+    fn in_journal(first: &JournalEntry, page: &JournalPage) -> Self {
+        let changes_key =
+            |entry: &JournalEntry| entry.kind != WriteKind::Repeated && entry.storage_key == first.storage_key;
+        match first.kind {
+            WriteKind::Created => Self::Created,
+            WriteKind::Repeated if !page.entries.iter().any(|(_, entry)| changes_key(entry)) => Self::Repeated,
+            WriteKind::Repeated | WriteKind::Replaced => Self::Replaced,
+        }
+    }
 }
 
 /// Waits for changes and returns them.
@@ -232,8 +248,8 @@ impl WatchPoll<'_> {
             }
 
             let new = chunk.iter().filter(|(_, entry)| visited_keys.insert(&entry.storage_key));
-            let source = |replaces| if replaces { ChangeSource::Replaced } else { ChangeSource::Created };
-            let storage_keys = new.map(|(_, entry)| (entry.storage_key.clone(), source(entry.replaces)));
+            let storage_keys =
+                new.map(|(_, entry)| (entry.storage_key.clone(), ChangeSource::in_journal(entry, &page)));
             items.extend(self.changed_items(storage_keys.collect()).await?);
         }
         Ok((items, self.node_cursor(page.watermark, page.next)))
@@ -430,6 +446,9 @@ impl WatchPoll<'_> {
         let mut state = coordinator.replica.decode(&key.key, &record).unwrap_or_default();
         let is_seen = match source {
             ChangeSource::Replaced => false,
+            ChangeSource::Repeated => {
+                state.proposal().is_some_and(|proposal| proposal.stamp <= self.known.since) && self.is_known(&state)
+            }
             // The timestamp of an atomic change says nothing about the time at which it was stored.
             ChangeSource::Created => view.atomicity(namespace) == Atomicity::Ordinary && self.is_known(&state),
             ChangeSource::Scanned => self.can_skip_in_scan(&state),

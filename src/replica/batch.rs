@@ -31,6 +31,7 @@ use crate::errors::{check_keyspace, storage_error};
 use crate::floor::DotFloor;
 use crate::garbage::NEVER;
 use crate::hint_record::HintRecord;
+use crate::journal::WriteKind;
 #[cfg(doc)]
 use crate::op::MintResult;
 use crate::op::{
@@ -151,12 +152,11 @@ pub(crate) struct BatchPlan {
 }
 
 impl BatchPlan {
-    /// Returns the keys that the batch writes, excluding keys whose records it removes. Each key comes with a flag,
-    /// which is set if the key already had a record or if the batch accepts a consensus proposal for it. Watchers must
-    /// always be notified of flagged keys.
-    pub(crate) fn written(&self) -> impl Iterator<Item = (&StorageKey, bool)> {
+    /// Returns the keys that the batch writes, excluding keys whose records it removes, with the effect on each
+    /// record.
+    pub(crate) fn written(&self) -> impl Iterator<Item = (&StorageKey, WriteKind)> {
         let written = self.entries.iter().filter(|(_, entry)| entry.dirty && !entry.drop && !entry.is_only_stripped());
-        written.map(|(storage_key, entry)| (storage_key, entry.before != PreviousRecord::Absent || entry.is_accepted))
+        written.map(|(storage_key, entry)| (storage_key, entry.write_kind()))
     }
 
     /// Returns the coordinator's result for a newly minted version.
@@ -184,9 +184,27 @@ struct BatchEntry {
     /// The stored state before the batch.
     before: PreviousRecord,
     info_before: Option<RecordInfo>,
+    /// The [`sole_proposal`] of the stored state before the batch.
+    proposal_before: Option<(RequestId, Stamp)>,
+}
+
+/// Identifies the proposal of a state that has no other version. The result does not depend on the ballot.
+fn sole_proposal(state: &Siblings) -> Option<(RequestId, Stamp)> {
+    let proposal = state.proposal().filter(|_| state.versions().len() == 1)?;
+    Some((proposal.origin(), proposal.stamp))
 }
 
 impl BatchEntry {
+    fn write_kind(&self) -> WriteKind {
+        if self.proposal_before.is_some() && self.proposal_before == self.state.as_ref().and_then(sole_proposal) {
+            WriteKind::Repeated
+        } else if self.before != PreviousRecord::Absent || self.is_accepted {
+            WriteKind::Replaced
+        } else {
+            WriteKind::Created
+        }
+    }
+
     /// Checks whether the entry will exist after the operations planned so far.
     fn exists(&self) -> bool {
         self.record.is_some() && !self.drop
@@ -222,7 +240,8 @@ impl BatchEntry {
 
     /// Returns an entry that keeps only what was stored before the batch.
     fn cleared(&self) -> Self {
-        Self { before: self.before, info_before: self.info_before, ..Self::default() }
+        let Self { before, info_before, proposal_before, .. } = *self;
+        Self { before, info_before, proposal_before, ..Self::default() }
     }
 
     fn new(stored: StoredRecord) -> Self {
@@ -239,7 +258,8 @@ impl BatchEntry {
             Some(_) => PreviousRecord::Unreadable,
         };
         let info_before = stored.bytes.as_ref().filter(|_| state.is_some()).and_then(RecordInfo::of);
-        Self { record: stored.bytes, state, format_error, before, info_before, ..Self::default() }
+        let proposal_before = state.as_ref().and_then(sole_proposal);
+        Self { record: stored.bytes, state, format_error, before, info_before, proposal_before, ..Self::default() }
     }
 }
 

@@ -55,12 +55,22 @@ struct JournalState {
     max_watermark: Stamp,
 }
 
+/// The effect of a write on a key's record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WriteKind {
+    /// The key had no record before.
+    Created,
+    /// The write replaced an older record, or accepted a new consensus proposal.
+    Replaced,
+    /// The record holds the same consensus proposal as before, typically under a higher ballot.
+    Repeated,
+}
+
 /// One recorded change.
 #[derive(Debug, Clone)]
 pub struct JournalEntry {
     pub storage_key: StorageKey,
-    /// Whether the key had a record before.
-    pub replaces: bool,
+    pub kind: WriteKind,
     /// A watermark of this node that covers neither this entry nor any later entry.
     pub before: Watermark,
 }
@@ -212,10 +222,10 @@ impl JournalState {
         watermark
     }
 
-    fn add(&mut self, storage_key: &StorageKey, replaces: bool, before: Watermark) {
+    fn add(&mut self, storage_key: &StorageKey, kind: WriteKind, before: Watermark) {
         let storage_key = storage_key.detached();
         self.bytes += storage_key.key.len() + ENTRY_OVERHEAD;
-        self.entries.push_back(JournalEntry { storage_key, replaces, before });
+        self.entries.push_back(JournalEntry { storage_key, kind, before });
         self.next.number += 1;
 
         while self.bytes > limits::JOURNAL_BYTES_MAX
@@ -228,11 +238,11 @@ impl JournalState {
 
 impl JournalBatch<'_> {
     /// Ends the batch. `written` is the result of the write to the store. `storage_keys` lists the batch's keys, each
-    /// with a flag that is set if the key had a record before.
+    /// with the effect on its record.
     pub(crate) fn end<'s>(
         self,
         written: &Result<(), StoreError>,
-        storage_keys: impl Iterator<Item = (&'s StorageKey, bool)>,
+        storage_keys: impl Iterator<Item = (&'s StorageKey, WriteKind)>,
     ) {
         let mut state = self.journal.lock();
         // Use the lowest watermark in flight, because a batch that began earlier may be appended after this batch.
@@ -258,7 +268,7 @@ impl JournalBatch<'_> {
         // A watcher may later receive `before`, so it must not cover later batches, even if the wall clock steps back.
         state.max_watermark = state.max_watermark.max(before.stamp);
         let records = storage_keys.filter(|(storage_key, _)| storage_key.bucket != Bucket::SYSTEM);
-        records.for_each(|(storage_key, replaces)| state.add(storage_key, replaces, before));
+        records.for_each(|(storage_key, kind)| state.add(storage_key, kind, before));
         drop(state);
 
         // Remove the batch from `in_flight` first, so that the woken watchers get a watermark that covers it.
@@ -291,7 +301,9 @@ mod tests {
 
     fn write(journal: &Journal, wall_ms: u64, keys: &[&str]) {
         let storage_keys: Vec<StorageKey> = keys.iter().map(|key| storage_key(key)).collect();
-        journal.begin(EPOCH, 0, || wall_ms).end(&Ok(()), storage_keys.iter().map(|storage_key| (storage_key, false)));
+        journal
+            .begin(EPOCH, 0, || wall_ms)
+            .end(&Ok(()), storage_keys.iter().map(|storage_key| (storage_key, WriteKind::Created)));
     }
 
     fn since(journal: &Journal, offset: JournalOffset, prefix: &str) -> Option<JournalPage> {
@@ -335,7 +347,7 @@ mod tests {
         let (offset, _) = journal.now(EPOCH, 0, || 20);
         let batch = journal.begin(EPOCH, 0, || 30);
         assert_eq!(journal.now(EPOCH, 0, || 60).1, watermark_before(EPOCH, 0, 30));
-        batch.end(&Err(StoreError::Timeout(String::new())), [(&storage_key("a"), false)].into_iter());
+        batch.end(&Err(StoreError::Timeout(String::new())), [(&storage_key("a"), WriteKind::Created)].into_iter());
         assert_eq!(journal.now(EPOCH, 0, || 70).1, watermark_before(EPOCH, 0, 30));
         assert_eq!(
             keys(&since(&journal, offset, "").unwrap()),
@@ -359,7 +371,7 @@ mod tests {
         let slow = journal.begin(EPOCH, 0, || 30);
         write(&journal, 40, &["fast"; limits::CHANGES_MAX + 1]);
         assert_eq!(journal.now(EPOCH, 0, || 50).1, watermark_before(EPOCH, 0, 30));
-        slow.end(&Ok(()), [(&storage_key("slow"), false)].into_iter());
+        slow.end(&Ok(()), [(&storage_key("slow"), WriteKind::Created)].into_iter());
 
         let first = since(&journal, offset, "").unwrap();
         assert_eq!((first.more, first.watermark), (true, watermark_before(EPOCH, 0, 30)));
