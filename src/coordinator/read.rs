@@ -37,7 +37,7 @@ use dynamomini_wire::rpc::{Fetched, ReplicaWrite};
 use futures_util::FutureExt;
 use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use crate::call::{LocalCall, PeerCall, Response};
 use crate::key_queue::Pending;
@@ -474,13 +474,16 @@ impl Read {
             holders.ask(*node);
             if *replica_digest == digest || !self.owners.contains(node) {
                 holders.agree(*node);
+            } else if shared.is_storage_down(*node) {
+                // The owner has responded from its cache.
+                holders.fail(*node, "could not be repaired: its storage is down", false);
             }
         }
 
         // If the limit on background work is reached, skip the repair. The next read will try again.
         let is_awaited = matches!(self.level.mode, ReadMode::Repairing | ReadMode::Linearizable);
         let permit = if is_awaited || !holders.is_waiting() { None } else { shared.background_permit() };
-        if !holders.is_waiting() || !is_awaited && permit.is_none() {
+        if !is_awaited && permit.is_none() || !holders.is_waiting() && holders.failures().is_empty() {
             return self.finish(Ok(state.into()));
         }
 
@@ -491,7 +494,11 @@ impl Read {
         for node in holders.waiting() {
             if node == shared.id {
                 let (shared, apply) = (shared.clone(), Apply::new(self.key.clone(), record.clone()));
-                let stored = async move { Ok(shared.replica.apply(apply).await.map(|()| None)?) };
+                let stored = async move {
+                    let stored = timeout_at(options.deadline, shared.replica.apply(apply)).await;
+                    stored.unwrap_or_else(|_| Err(ServeError::Unavailable("its disk is not responding".into())))?;
+                    Ok(None)
+                };
                 step.call_local(LocalCall::Run(stored.map(Response::Stored).boxed()));
             } else {
                 step.call(node, PeerCall::Repair(ReplicaWrite::new(key_ref(&self.key), record.clone())), options);
@@ -501,12 +508,12 @@ impl Read {
             respond(Ok(state.clone().into()), &self.scope);
         }
         self.phase = Phase::Repairing { state, holders, _permit: permit };
-        Status::Running
+        self.conclude_repair(step)
     }
 
-    /// Counts a repaired replica. A read that waits for the repair fails unless a quorum then holds the state.
+    /// Counts a repaired replica.
     fn on_repaired(&mut self, node: NodeId, stored: Result<Option<Context>, PeerError>, step: &mut Step<'_>) -> Status {
-        let Phase::Repairing { state, holders, .. } = &mut self.phase else { return Status::Running };
+        let Phase::Repairing { holders, .. } = &mut self.phase else { return Status::Running };
         match stored {
             Ok(_) => holders.agree(node),
             Err(PeerError { reason, .. }) => {
@@ -515,6 +522,12 @@ impl Read {
                 holders.fail(node, reason.prefixed("could not be repaired: "), false);
             }
         }
+        self.conclude_repair(step)
+    }
+
+    /// Ends the repair once no replica is awaited. A read that waits for it fails unless a quorum then holds the state.
+    fn conclude_repair(&mut self, step: &mut Step<'_>) -> Status {
+        let Phase::Repairing { state, holders, .. } = &mut self.phase else { return Status::Running };
         if holders.is_waiting() {
             return Status::Running;
         }

@@ -71,6 +71,15 @@ impl NodeHandles {
         self.peers.snapshot(node)
     }
 
+    /// Checks whether a member, which may be this node, has found its storage to be down.
+    pub fn is_storage_down(&self, node: NodeId) -> bool {
+        if node == self.id {
+            self.replica.health_status() == StorageHealth::Down
+        } else {
+            self.peer(node).is_storage_down()
+        }
+    }
+
     /// Checks whether a node serves the reads of a scope and votes on its keys. For a peer, the result may be outdated.
     pub fn serves(&self, node: NodeId, scope: ReadScope<'_>) -> bool {
         if node == self.id {

@@ -30,7 +30,6 @@ use dynamomini_wire::layout::{LayoutReply, LayoutRequest};
 use dynamomini_wire::sync::TreeId;
 use futures_util::StreamExt;
 
-use crate::failed::is_storage_down;
 use crate::{Rebalancer, limits, poll_interval, request_by_name, wait_for_change};
 
 /// The delay after a failed fetch.
@@ -266,7 +265,7 @@ fn least_write_quorum(view: &ClusterView, copies: Copies, ring: &Ring) -> usize 
 /// Asks the current owners to enforce the layout, and returns those that did. From then on, those owners accept writes
 /// only from coordinators that also write to this node.
 async fn enforcing_owners(rebalancer: &Rebalancer, view: &ClusterView, gained: &[GainedTree]) -> BTreeSet<NodeId> {
-    let sources = |target: &GainedTree| target.sources(|owner| is_storage_down(rebalancer, owner));
+    let sources = |target: &GainedTree| target.sources(|owner| rebalancer.is_storage_down(owner));
     let owners: BTreeSet<NodeId> = gained.iter().flat_map(sources).collect();
     let mut ready = BTreeSet::new();
     for owner in owners {
@@ -326,7 +325,7 @@ async fn fetch(
 
     let copy_from = |owner: NodeId| sync_pair(&rebalancer.repairer, Purpose::Copy, (target.tree, owner));
     let mut sources = Vec::new();
-    let candidates = target.sources(|owner| is_storage_down(rebalancer, owner));
+    let candidates = target.sources(|owner| rebalancer.is_storage_down(owner));
     for owner in candidates.iter().filter(|owner| ready.contains(owner)) {
         if is_cancelled() {
             return false;

@@ -1,29 +1,18 @@
-//! Decides which members an ownership change treats as down.
+//! Finds the members that cannot save layouts, which an ownership change treats as down.
 //!
-//! A member whose storage is down, or that cannot save layouts, is connected but cannot do its part. The rules for
+//! Like a member whose storage is down, such a member is connected but cannot do its part. The rules for
 //! advancing a change are safe for any choice, because a member that seems to be down may always be running.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dynamomini_common::limits::STORE_STALLED;
-use dynamomini_handles::NodeHandles;
-use dynamomini_model::storage_health::StorageHealth;
-use dynamomini_model::types::{NodeId, NodeName};
+use dynamomini_model::types::NodeName;
 use dynamomini_placement::layout::Report;
 use tokio::time::Instant;
 
 /// The time for which a change waits for a member that responds without having saved the layout.
 const SAVE_TIMEOUT: Duration = STORE_STALLED;
-
-/// Checks whether a member, which may be this node, has found its storage to be down.
-pub(super) fn is_storage_down(base: &NodeHandles, node: NodeId) -> bool {
-    if node == base.id {
-        base.replica.health_status() == StorageHealth::Down
-    } else {
-        base.peer(node).is_storage_down()
-    }
-}
 
 /// The members that receive layouts but do not save them, each with the time at which that began. Their storage may be
 /// healthy, for example if it is a Redis server on another disk.

@@ -25,7 +25,7 @@ use rand::RngExt;
 use tokio::time::{Instant, timeout};
 
 use crate::convert::FinalCheck;
-use crate::failed::{UnsavedMembers, is_storage_down};
+use crate::failed::UnsavedMembers;
 use crate::{Rebalancer, absent, copy, propose, request_by_name};
 
 /// The polling interval during a change.
@@ -171,7 +171,7 @@ impl Leader {
             if is_absent {
                 absent.push(member.name.clone());
             }
-            if is_absent || is_storage_down(base, *node) || self.unsaved.is_overdue(&member.name, now) {
+            if is_absent || base.is_storage_down(*node) || self.unsaved.is_overdue(&member.name, now) {
                 failed.push(member.name.clone());
             }
         }
@@ -297,7 +297,7 @@ async fn advance(rebalancer: &Arc<Rebalancer>, from: &Layout, next: Layout) {
 /// Returns the leader: the connected voter with the lowest node ID. Voters whose storage is down come last.
 fn leader_of(base: &NodeHandles, view: &ClusterView) -> Option<NodeId> {
     let voters = view.layout().voters().map(ClusterHash::node_id);
-    voters.filter(|node| base.peer(*node).is_connected()).min_by_key(|node| (is_storage_down(base, *node), *node))
+    voters.filter(|node| base.peer(*node).is_connected()).min_by_key(|node| (base.is_storage_down(*node), *node))
 }
 
 /// Checks whether the `down` members form a read or write quorum among the previous owners of some partition.

@@ -7,7 +7,7 @@
 //! 2. `propose` has the voters agree on the new layout, and each node switches to it in `adopt`. `unsaved` covers
 //!    a node whose disk does not store it.
 //! 3. `lead` drives the change through its stages, while `copy` fetches data on the next owners. `absent` lets the
-//!    change continue without a next owner that is down, as defined by `failed`.
+//!    change continue without a next owner that is down, or that `failed` treats as down.
 //! 4. `cleanup` deletes the data from the previous owners. `handover` decides whether a former member may pass it on.
 //!
 //! A change of the catalog starts in `catalog` and takes the same path through `propose` and `adopt`. `exchange`

@@ -25,7 +25,6 @@ use dynamomini_wire::layout::LayoutRequest;
 use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
-use crate::failed::is_storage_down;
 use crate::{Rebalancer, poll_interval, propose, request_node, wait_for_change};
 
 /// The timeout for each step of a change of the catalog.
@@ -148,7 +147,7 @@ async fn step_of_return(
     let is_current = |view: &ClusterView| view.catalog().out_of_date == Some(entry);
     if !entry.is_returning {
         // The rounds wait for a returning member.
-        if is_storage_down(rebalancer, rebalancer.id) {
+        if rebalancer.is_storage_down(rebalancer.id) {
             return Err("the storage is down".to_owned());
         }
         change(rebalancer, &is_current, &|_| Some(OutOfDate { is_returning: true, ..entry })).await
