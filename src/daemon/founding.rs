@@ -23,8 +23,8 @@ use crate::parts::is_loopback_host;
 const TOKEN: &str = "founding.token";
 /// The maximum size of a token.
 const TOKEN_BYTES_MAX: u64 = 1 << 20;
-/// The time for which a sole founder listens for an existing cluster. The members of a small cluster ping a failed member
-/// at least every 4.4 s, and a large cluster does so more often.
+/// The time for which a sole founder listens for an existing cluster. The members of a small cluster ping a failed or
+/// stopped member at least every 4.4 s, and a large cluster does so more often.
 const LISTEN_TIME: Duration = Duration::from_secs(5);
 
 /// The result of claiming the token.

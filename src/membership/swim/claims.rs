@@ -8,7 +8,6 @@
 use std::time::Duration;
 
 use dynamomini_model::types::NodeId;
-use rand::RngExt;
 
 use crate::limits;
 use crate::swim::Swim;
@@ -200,6 +199,7 @@ impl Swim {
     }
 
     fn on_departure(&mut self, now: Duration, node: NodeId, reported: Liveness) {
+        self.start_retries(now, node);
         self.drop_probes(node);
         self.mark_status_change(now, node);
         if reported != Liveness::Left {
@@ -402,16 +402,12 @@ impl Swim {
     /// Marks a member as dead, gossips the death and schedules retries.
     fn declare_dead(&mut self, now: Duration, node: NodeId, accusers: Vec<Accuser>) {
         let Some(reported) = self.table.get(node).map(Member::liveness) else { return };
-        let wait = self.config.retry_interval;
-        let retry_at = now + wait + self.rng.random_range(Duration::ZERO..=wait);
-
         self.table.change(node, |member| {
             member.state = State::Down(Death { at: now, accusers });
             member.record_death(now);
-            (member.retry_at, member.retry_wait) = (retry_at, wait);
         });
 
-        self.schedule_retry(retry_at);
+        self.start_retries(now, node);
         self.drop_probes(node);
         self.broadcast(now, node);
 

@@ -1,5 +1,5 @@
-//! Discovers members and recovers from network partitions. This module periodically contacts dead members, seeds and
-//! unverified members. A member is unverified if it was restored from disk and has not responded yet.
+//! Discovers members and recovers from network partitions. This module periodically contacts seeds, and dead, departed
+//! and unverified members. A member is unverified if it was restored from disk and has not responded yet.
 
 use core::net::SocketAddr;
 use std::time::Duration;
@@ -41,8 +41,10 @@ pub(super) struct Seeds {
 }
 
 impl Swim {
-    /// Pings the dead and unverified members whose retry is due. Once the backoff has reached its maximum, each such
-    /// member receives at most about two pings per retry interval from the whole cluster.
+    /// Pings the unreachable members whose retry is due. Once the backoff has reached its maximum, each such member
+    /// receives at most about two pings per retry interval from the whole cluster.
+    ///
+    /// This includes members that have left. One that restarts with an empty disk may know no other member.
     pub(super) fn retry_dead(&mut self, now: Duration) {
         if self.left || self.retries_due.is_none_or(|at| now < at) {
             return;
@@ -52,7 +54,7 @@ impl Swim {
         let mut due: Vec<(Duration, NodeId)> = Vec::new();
         let mut later: Option<Duration> = None;
         for (node, member) in self.table.iter() {
-            if !matches!(member.state, State::Down(_) | State::Unverified) {
+            if !matches!(member.state, State::Down(_) | State::Left | State::Unverified) {
                 continue;
             }
             if member.retry_at <= now {
@@ -74,6 +76,17 @@ impl Swim {
         if let Some(next) = next {
             self.schedule_retry(next);
         }
+    }
+
+    /// Restarts the backoff of a member that has just become unreachable.
+    pub(super) fn start_retries(&mut self, now: Duration, node: NodeId) {
+        let wait = self.config.retry_interval;
+        let retry_at = now + wait + self.rng.random_range(Duration::ZERO..=wait);
+        if let Some(member) = self.table.get_mut(node) {
+            member.retry_at = retry_at;
+            member.retry_wait = wait;
+        }
+        self.schedule_retry(retry_at);
     }
 
     /// Schedules a scan for members to retry no later than `when`.

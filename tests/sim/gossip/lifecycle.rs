@@ -174,6 +174,23 @@ fn departure_is_not_a_death_and_member_can_rejoin() {
     }
 }
 
+/// A sole founder that has lost its disk relies on this to notice that its cluster still exists.
+#[test]
+fn departed_member_without_seeds_is_found() {
+    let scenario = "lifecycle::departed_member_without_seeds_is_found";
+    for seed in seeds(8) {
+        let mut net = Net::converged(seed, 3);
+        let end = net.with_member(2, |swim, now| swim.leave(now)).unwrap();
+        net.run_until(end);
+        net.kill(2);
+        net.run_for(MINUTE);
+
+        net.start(2, 0, Vec::new(), &[]);
+        let elapsed = net.wait_until(MINUTE, |net| (0..2).any(|other| net.state_of(2, other).is_some()));
+        checks::within(&net, scenario, "the first contact", elapsed, Duration::from_secs(5));
+    }
+}
+
 #[test]
 fn later_process_with_duplicate_name_yields() {
     for seed in seeds(4) {
