@@ -213,7 +213,12 @@ async fn start(
     warn_about_ignored_namespaces(config, &node.local().view());
     let redis_tasks = env.child();
     match redis {
-        Some((listener, settings)) => listener.serve(node.local(), settings, &redis_tasks),
+        Some((listener, settings)) => {
+            if let Err(error) = listener.serve(node.local(), settings, &redis_tasks) {
+                node.shutdown().await.context("failed to close the storage engine cleanly")?;
+                return Err(error.into());
+            }
+        }
         // A node without a Redis listener still needs a Redis command interpreter, because other nodes forward Redis
         // commands to the owners of a key.
         None => drop(dynamomini_resp::register_interpreter(&node.local(), redis::script_limits(config), env)),

@@ -50,6 +50,15 @@ pub enum RedisError {
     Tls(String),
 }
 
+impl RedisError {
+    fn from_socket(address: SocketAddr, source: io::Error) -> Self {
+        match source.kind() {
+            io::ErrorKind::AddrInUse => Self::InUse(address),
+            _ => Self::Socket { address, source },
+        }
+    }
+}
+
 /// A Redis listener that is bound but not serving yet. It refuses connections, because a node can wait for its storage
 /// indefinitely, and clients that had connected would wait with it.
 #[derive(Debug)]
@@ -66,11 +75,7 @@ impl RespListener {
     /// # Errors
     /// Fails if the address cannot be bound, or if `tls` is not set and the address is not a loopback address.
     pub fn bind(address: SocketAddr, tls: bool) -> Result<Self, RedisError> {
-        let bind_error = |source: io::Error| match source.kind() {
-            io::ErrorKind::AddrInUse => RedisError::InUse(address),
-            _ => RedisError::Socket { address, source },
-        };
-
+        let bind_error = |source| RedisError::from_socket(address, source);
         let socket = bind_socket(address).map_err(bind_error)?;
         let address = socket.local_addr().map_err(bind_error)?;
         if !tls && !address.ip().is_loopback() {
@@ -89,17 +94,17 @@ impl RespListener {
 
     /// Starts serving Redis clients on behalf of `node`. The tasks are spawned in `env`, and run until `env` is
     /// stopped.
-    pub fn serve(self, node: LocalClient, settings: Settings, env: &Env) {
+    ///
+    /// # Errors
+    /// Fails if another process has started to listen on the address. Binding alone does not reserve it.
+    pub fn serve(self, node: LocalClient, settings: Settings, env: &Env) -> Result<(), RedisError> {
         let Self { socket, address, tls } = self;
+        let listener = socket.listen(BACKLOG).map_err(|source| RedisError::from_socket(address, source))?;
         let server = new_server(node, settings, address.port(), env);
-        let listener = socket.listen(BACKLOG);
         env.spawn("redis/accept", async move {
-            let serving = async {
-                let listener = retry_open(listener, address).await;
-                accept(listener, address, tls, &server).await;
-            };
-            server.env.until_stopped(serving).await;
+            server.env.until_stopped(accept(listener, address, tls, &server)).await;
         });
+        Ok(())
     }
 }
 
@@ -110,19 +115,14 @@ fn bind_socket(address: SocketAddr) -> io::Result<TcpSocket> {
     Ok(socket)
 }
 
-fn open(address: SocketAddr) -> io::Result<TcpListener> {
-    bind_socket(address)?.listen(BACKLOG)
-}
-
-/// Returns the listener of a first attempt to open the port, or of the first later one that succeeds.
-async fn retry_open(mut attempt: io::Result<TcpListener>, address: SocketAddr) -> TcpListener {
+/// Opens the port again, and retries until that succeeds.
+async fn reopen(address: SocketAddr) -> TcpListener {
     loop {
-        match attempt {
+        match bind_socket(address).and_then(|socket| socket.listen(BACKLOG)) {
             Ok(listener) => return listener,
             Err(error) => tracing::warn!(%address, %error, "failed to open the Redis port; will retry"),
         }
         sleep(BIND_RETRY_DELAY).await;
-        attempt = open(address);
     }
 }
 
@@ -196,7 +196,7 @@ async fn close_during_outage(listener: TcpListener, address: SocketAddr, server:
     while server.has_full_outage() {
         sleep(OUTAGE_CHECK_INTERVAL).await;
     }
-    let listener = retry_open(open(address), address).await;
+    let listener = reopen(address).await;
     tracing::info!(%address, "reopened the Redis port");
     listener
 }

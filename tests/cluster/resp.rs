@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use dynamomini_resp::{RespListener, Settings};
+use dynamomini_resp::{RedisError, RespListener, Settings};
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 
 use crate::doctor::doctor;
@@ -121,9 +121,20 @@ async fn starting_node_refuses_connections() {
 
     let cluster = inprocess::Cluster::start(inprocess::Setup::default()).await;
     let (node, env) = cluster.node(0);
-    listener.serve(node.local(), Settings::default(), env);
+    listener.serve(node.local(), Settings::default(), env).unwrap();
     let mut connection = resp_client::Connection::new(tokio::net::TcpStream::connect(address).await.unwrap());
     assert_eq!(connection.call("PING").await.to_string(), "PONG");
+}
+
+#[tokio::test]
+async fn port_that_is_taken_during_startup_is_an_error() {
+    let listener = RespListener::bind("127.0.0.1:0".parse().unwrap(), false).unwrap();
+    let _other = std::net::TcpListener::bind(listener.local_addr()).unwrap();
+
+    let cluster = inprocess::Cluster::start(inprocess::Setup::default()).await;
+    let (node, env) = cluster.node(0);
+    let error = listener.serve(node.local(), Settings::default(), env).unwrap_err();
+    assert!(matches!(error, RedisError::InUse(_)), "{error}");
 }
 
 #[tokio::test]
