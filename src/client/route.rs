@@ -143,15 +143,15 @@ impl Routes {
         let view = self.scope.blocking(compute).await.ok_or(ClientError::Closed)??;
 
         let previous = self.table();
+        let is_outdated = previous.as_ref().is_some_and(|previous| previous.view.version() > view.version());
+        // A node of release 0.5.0 sends no keys. That must not end a revocation, and the keys may follow with the same view.
+        if !is_outdated && !revoked_nodes.is_empty() {
+            self.endpoint.trust().set_revoked_keys(revoked_nodes.into_iter().collect());
+        }
         if let Some(previous) = &previous
-            && (previous.view.digest() == view.digest() || previous.view.version() > view.version())
+            && (is_outdated || previous.view.digest() == view.digest())
         {
             return Ok(previous.view.clone());
-        }
-
-        // A node of release 0.5.0 sends no keys, which must not end a revocation.
-        if !revoked_nodes.is_empty() {
-            self.endpoint.trust().set_revoked_keys(revoked_nodes.into_iter().collect());
         }
 
         let view = Arc::new(view);
