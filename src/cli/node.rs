@@ -36,6 +36,9 @@ impl Args {
             );
         }
         let inputs = (!deferred.is_empty()).then_some(&inputs);
-        context.block_on(config.threads, serve(&context.env, &config, inputs, host, self.stop_on_stdin_eof))
+        let node = serve(&context.env, &config, inputs, host, self.stop_on_stdin_eof);
+        let result = context.block_on(config.threads, node);
+        logging::flush();
+        result
     }
 }

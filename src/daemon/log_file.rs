@@ -12,6 +12,8 @@ use std::time::Duration;
 
 /// The time that a caller waits for its line to be written, so that a crash loses no lines while the disk works.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(100);
+/// The time that a flush waits for the queued lines.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of lines that can wait for the disk. Further lines are dropped and counted.
 const QUEUED_LINES_MAX: usize = 1_024;
 
@@ -81,7 +83,9 @@ impl Write for &LogFile {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+        let (written, result) = sync_channel(1);
+        self.lines.try_send(Line { text: Vec::new(), written }).map_err(|_| io::ErrorKind::WouldBlock)?;
+        result.recv_timeout(FLUSH_TIMEOUT).map_err(|_| io::ErrorKind::TimedOut)?
     }
 }
 
@@ -90,6 +94,18 @@ mod tests {
     use std::io::Read;
 
     use super::*;
+
+    #[test]
+    fn flush_fails_until_the_queued_lines_are_written() {
+        let (mut reader, writer) = io::pipe().unwrap();
+        let log = LogFile::start(writer).unwrap();
+        let mut line = vec![b'-'; 4 << 20];
+        (&log).write_all(&line).unwrap();
+        assert_eq!((&log).flush().unwrap_err().kind(), io::ErrorKind::TimedOut);
+
+        reader.read_exact(&mut line).unwrap();
+        (&log).flush().unwrap();
+    }
 
     #[test]
     fn hung_file_loses_lines_without_blocking() {

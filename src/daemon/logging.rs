@@ -2,7 +2,7 @@
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context, anyhow};
 use dynamomini_config::node::LogConfig;
@@ -23,6 +23,9 @@ use crate::journal::WithPriority;
 use crate::log_file::LogFile;
 use crate::stderr::{LossyWriter, ReaderState};
 use crate::{journal, log_targets};
+
+/// The writer for standard error, if that is a regular file.
+static LOG_FILE: OnceLock<Arc<LogFile>> = OnceLock::new();
 
 /// Gives the node access to its process's log filter and resource usage.
 #[derive(Debug, Clone)]
@@ -49,12 +52,20 @@ impl ThisProcess {
 pub fn start(log: &LogConfig) -> anyhow::Result<ThisProcess> {
     static READER: ReaderState = ReaderState::new();
     let writer = match LogFile::of_stderr().context("failed to start logging")? {
-        Some(file) => BoxMakeWriter::new(Arc::new(file)),
+        Some(file) => BoxMakeWriter::new(LOG_FILE.get_or_init(|| Arc::new(file)).clone()),
         None => BoxMakeWriter::new(|| LossyWriter(&READER, std::io::stderr().lock())),
     };
     let (subscriber, process) = subscriber(log, writer)?;
     subscriber.try_init().map_err(|error| anyhow!("failed to start logging: {error}"))?;
     Ok(process)
+}
+
+/// Waits briefly for the lines that a slow disk has not taken yet. A process calls this before it exits.
+pub fn flush() {
+    if let Some(file) = LOG_FILE.get() {
+        // The log is the only place where this error could be reported.
+        std::io::Write::flush(&mut &**file).ok();
+    }
 }
 
 /// Starts logging that blocks until standard error accepts each line, so that no line is lost.
