@@ -170,7 +170,7 @@ impl DiskSpace {
         let message = format!(
             "the disk of Redis is full: it must keep {} free, and room for rewriting its append-only file{}",
             bytes(self.reserve()),
-            if self.snapshot.is_some() { " and for its snapshots" } else { "" }
+            if self.snapshot.is_some() { " and for its snapshots, unless you turn off `save`" } else { "" }
         );
         Failure { error: StoreError::Full(message.clone()), fault: Some(Fault::Full(message)), disconnects: false }
     }
