@@ -2,7 +2,7 @@
 
 use dynamomini_common::limits;
 use dynamomini_common::meter::quantity::bytes;
-use dynamomini_model::storage_health::{FILE_DELETED, StorageHealth};
+use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_wire::examine::{AlertKind, DiskSpace, NodeReport, OpenFiles, StorageAlert, StorageState};
 
 use crate::{Finding, Kind, QueryResult, Severity, responders};
@@ -31,7 +31,7 @@ fn check_node(report: &NodeReport) -> Vec<Finding> {
     let StorageState { health, reason, .. } = &report.storage;
     let corrupt = report.details.corrupt_records;
     let mut findings = Vec::new();
-    if let Some((kind, severity, condition, remedy)) = classify_health(*health, reason) {
+    if let Some((kind, severity, condition, remedy)) = classify_health(&report.storage) {
         findings.push(finding(
             kind,
             severity,
@@ -107,11 +107,11 @@ fn check_node(report: &NodeReport) -> Vec<Finding> {
 }
 
 /// Maps a storage health state to a finding's kind, severity, description and remedy. `None` means no finding.
-fn classify_health(health: StorageHealth, reason: &str) -> Option<(Kind, Severity, &'static str, &'static str)> {
+fn classify_health(storage: &StorageState) -> Option<(Kind, Severity, &'static str, &'static str)> {
     let kind = Kind::StorageUnhealthy;
     let critical = Severity::Critical;
-    match health {
-        StorageHealth::Down if reason.ends_with(FILE_DELETED) => {
+    match storage.health {
+        StorageHealth::Down if storage.has_deleted_file => {
             Some((kind, critical, "is down", "restart the node, which then copies its data from the other owners"))
         }
         StorageHealth::Down => Some((

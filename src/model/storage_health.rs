@@ -2,9 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The end of the reason for which a store with a deleted file is down. `doctor` recognizes it.
-pub const FILE_DELETED: &str = "was deleted or moved while the node was running";
-
 /// The health of a member's storage engine, as observed from real operations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StorageHealth {

@@ -100,6 +100,11 @@ impl Replica {
         self.engine.loss_cause()
     }
 
+    /// Checks whether a file of the open store has been deleted. The store is then down until it is opened again.
+    pub fn has_deleted_file(&self) -> bool {
+        self.engine.has_deleted_file()
+    }
+
     /// Marks the store as repaired, once every partition has been repaired from another replica.
     pub async fn mark_repaired(&self) -> Result<(), StoreError> {
         self.engine.mark_repaired().await

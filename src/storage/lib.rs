@@ -390,6 +390,11 @@ impl Engine {
         if let Self::Embedded(engine) = self { engine.loss_cause() } else { None }
     }
 
+    /// Checks whether a file of the open store has been deleted. The store is then down until it is opened again.
+    pub fn has_deleted_file(&self) -> bool {
+        matches!(self, Self::Embedded(engine) if engine.has_deleted_file())
+    }
+
     /// Makes all writes durable, and then records that the lost records have been repaired.
     pub async fn mark_repaired(&self) -> Result<(), StoreError> {
         if let Self::Embedded(engine) = self { engine.mark_repaired().await } else { Ok(()) }

@@ -48,6 +48,7 @@ pub(crate) async fn report(core: &Core, scope: ReportScope) -> NodeReport {
             engine: core.replica.engine_name().to_owned(),
             health,
             reason: health_reason(core, health),
+            has_deleted_file: core.replica.has_deleted_file(),
             keys: size.keys.saturating_sub(size.system),
             bytes: size.footprint,
         },

@@ -74,6 +74,8 @@ pub(crate) struct EngineCore {
     /// The space that the files took when they were last [inspected](Self::inspect_files).
     pub(super) file_bytes: AtomicU64,
     pub(super) inspected_at: Mutex<Option<Instant>>,
+    /// Whether an inspection has found that a log file was deleted.
+    pub(super) has_deleted_file: AtomicBool,
     pub(super) closed: AtomicBool,
     /// The maintenance ticks to skip before the next attempt to recover from a fault.
     pub(super) backoff_ticks: AtomicU32,

@@ -6,7 +6,6 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use dynamomini_model::storage_health::FILE_DELETED;
 use parking_lot::MutexGuard;
 use tokio::time::Instant;
 
@@ -41,7 +40,8 @@ impl EngineCore {
         }
         let _log = self.writer();
         if let Some(name) = self.find_deleted_file() {
-            let reason = format!("the log file {name} {FILE_DELETED}");
+            let reason = format!("the log file {name} was deleted or moved while the node was running");
+            self.has_deleted_file.store(true, Ordering::Relaxed);
             self.monitor.report(Some(Fault::Down(reason)));
             if let Err(error) = self.disk.create(loss::DELETED_FILE_NAME) {
                 tracing::debug!(%error, "failed to create the deletion marker");

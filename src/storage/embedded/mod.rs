@@ -190,6 +190,10 @@ impl Embedded {
         self.core.loss_cause
     }
 
+    pub(super) fn has_deleted_file(&self) -> bool {
+        self.core.has_deleted_file.load(Ordering::Relaxed)
+    }
+
     pub(super) async fn mark_repaired(&self) -> Result<(), StoreError> {
         self.run(EngineCore::mark_repaired).await
     }

@@ -131,6 +131,7 @@ impl OpenParams {
             live_target: AtomicU64::new(u64::MAX),
             file_bytes: AtomicU64::new(0),
             inspected_at: Mutex::new(None),
+            has_deleted_file: AtomicBool::new(false),
             is_reclaiming: AtomicBool::new(false),
             files_changed: Arc::default(),
             shared,

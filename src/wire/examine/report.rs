@@ -263,6 +263,8 @@ pub struct StorageState {
     pub health: StorageHealth,
     /// The reason, if the store is not healthy.
     pub reason: String,
+    /// Whether the store is down because one of its files was deleted.
+    pub has_deleted_file: bool,
     /// The number of keys, including tombstones.
     pub keys: u64,
     /// The size in bytes, as reported by the engine.
@@ -271,7 +273,14 @@ pub struct StorageState {
 
 impl Default for StorageState {
     fn default() -> Self {
-        Self { engine: String::new(), health: StorageHealth::Ok, reason: String::new(), keys: 0, bytes: 0 }
+        Self {
+            engine: String::new(),
+            health: StorageHealth::Ok,
+            reason: String::new(),
+            has_deleted_file: false,
+            keys: 0,
+            bytes: 0,
+        }
     }
 }
 
@@ -314,7 +323,7 @@ pub enum AlertKind {
     DiskLow,
     /// The disk or the connection to the Redis server keeps returning errors.
     RecurringErrors,
-    /// A setting of the Redis server allows it to lose data. Only release 0.5 reports this; later ones reject such a server.
+    /// A setting of the Redis server allows it to lose data. Only nodes of 0.5.0 report this.
     MayLoseData,
     /// A kind that this release does not know.
     #[serde(other)]

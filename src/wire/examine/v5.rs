@@ -248,7 +248,7 @@ pub fn health_report(first: ExamineReply, supplements: impl IntoIterator<Item = 
         uptime_s: first.uptime_s,
         quic: first.quic,
         gossip: first.gossip,
-        storage: StorageState { engine, health: parse_health(&health), reason, keys, bytes },
+        storage: StorageState { engine, health: parse_health(&health), reason, has_deleted_file: false, keys, bytes },
         hints: first.hints,
         peers: first.peers.into_iter().map(peer).collect(),
         details: NodeDetails {
@@ -315,6 +315,7 @@ pub fn status_report(mut status: NodeStatus, members: &[MemberStatus]) -> NodeRe
             engine: status.engine,
             health: parse_health(health),
             reason: reason.to_owned(),
+            has_deleted_file: false,
             keys: status.keys,
             bytes: status.bytes,
         },

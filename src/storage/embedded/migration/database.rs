@@ -1,4 +1,4 @@
-//! Access to the fjall database that release d87af99 used as its store.
+//! Access to a store in the fjall format (d87af99).
 
 use std::io;
 use std::io::ErrorKind;
