@@ -30,6 +30,7 @@ mod summary;
 mod timeline;
 mod violation;
 
+use std::ops::Range;
 use std::panic::catch_unwind;
 use std::sync::Mutex;
 use std::thread;
@@ -134,8 +135,20 @@ fn seeds_pass() {
 /// Runs each cluster size from three to seven with the default settings. `SIM_SEEDS` selects more seeds.
 #[test]
 fn defaults_are_right_at_every_size() {
-    let situations = for_each_seed(seeds(1, 15), |seed| {
-        let plan = Plan::with_defaults(seed, 3 + usize::try_from(seed % 5).unwrap());
+    check_defaults(seeds(1, 15), &[]);
+}
+
+/// The same with the contended keys in an atomic namespace, as they are for a Redis client of a new cluster.
+#[test]
+fn redis_defaults_are_right_at_every_size() {
+    let features = [Feature::Atomic, Feature::AtomicLifetimes, Feature::Transactions, Feature::OutageDisconnects];
+    check_defaults(seeds(1, 5), &features);
+}
+
+fn check_defaults(seeds: Range<u64>, features: &[Feature]) {
+    let situations = for_each_seed(seeds, |seed| {
+        let mut plan = Plan::with_defaults(seed, 3 + usize::try_from(seed % 5).unwrap());
+        plan.features.extend(features);
         let report = run(&plan);
         let violations: Vec<String> = report.violations.iter().map(Violation::to_string).collect();
         assert!(violations.is_empty(), "seed {seed}, {} nodes: {}", plan.nodes(), violations.join("\n"));
