@@ -21,7 +21,7 @@ impl Client {
     /// any available node.
     ///
     /// # Errors
-    /// Fails if no node responds, or if the node runs a release without a catalog.
+    /// Fails if no node responds.
     pub async fn namespaces(&self) -> Result<NamespacesReport, ClientError> {
         self.namespaces_on(&self.responsive_node().await?).await
     }

@@ -33,8 +33,8 @@ pub(super) struct Duplicates {
 }
 
 impl Duplicates {
-    /// Asks the owners about `siblings`, in two round trips of at most `timeout` each. An owner that does not respond,
-    /// or that runs a release without this request, contributes nothing.
+    /// Asks the owners about `siblings`, in two round trips of at most `timeout` each. An owner that does not respond
+    /// contributes nothing.
     pub(super) async fn find(
         client: &Client,
         key: &Bytes,
