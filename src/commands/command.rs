@@ -104,6 +104,8 @@ pub enum Flag {
     HeaderOnly,
     /// Needs the type of its keys in addition to what [`Self::HeaderOnly`] covers.
     ReadsType,
+    /// Uses only the existence of its keys, on which all siblings agree. Requires [`Self::HeaderOnly`].
+    AllowsSiblings,
     /// Reads every byte of a string. Other reads share the string without touching it.
     ScansString,
     /// May take long although its arguments are short, so it does not run on a network thread if that can be avoided.

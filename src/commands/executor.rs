@@ -50,7 +50,7 @@ pub(super) struct Executor<S> {
 #[derive(Debug, Clone, Copy)]
 enum Reads {
     Values,
-    Headers { needs_type: bool },
+    Headers { needs_type: bool, allows_siblings: bool },
 }
 
 impl<S: Storage> Executor<S> {
@@ -87,7 +87,10 @@ impl<S: Storage> Executor<S> {
 
         let savepoint = self.storage.savepoint();
         if command.has(Flag::HeaderOnly) {
-            self.reads = Reads::Headers { needs_type: command.has(Flag::ReadsType) };
+            self.reads = Reads::Headers {
+                needs_type: command.has(Flag::ReadsType),
+                allows_siblings: command.has(Flag::AllowsSiblings),
+            };
         }
         let result = self.evaluate(command, args);
         if self.event_flags.is_on() {
@@ -264,7 +267,8 @@ impl<S: Storage> Keys for Executor<S> {
         self.check(key, Permission::Get)?;
         match self.reads {
             Reads::Values => self.storage.get(key),
-            Reads::Headers { needs_type } => self.storage.get_header(key, needs_type),
+            Reads::Headers { allows_siblings: false, .. } if self.storage.has_siblings() => Err(CommandError::SIBLINGS),
+            Reads::Headers { needs_type, .. } => self.storage.get_header(key, needs_type),
         }
     }
 

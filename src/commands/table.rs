@@ -9,8 +9,8 @@ use dynamomini_wire::pubsub::ChannelKind;
 use crate::args::is;
 use crate::command::Combine::{Acknowledge, Concatenate, Count};
 use crate::command::Flag::{
-    AddsData, Barrier, Expensive, HeaderOnly, LogsIn, NeedsAllKeys, NoAuth, NoScript, NullIfAbsent, ReadsClock,
-    ReadsType, ScansString, ShardChannels, Subscribes, Unsubscribes, WhileSubscribed, WholeDatabase,
+    AddsData, AllowsSiblings, Barrier, Expensive, HeaderOnly, LogsIn, NeedsAllKeys, NoAuth, NoScript, NullIfAbsent,
+    ReadsClock, ReadsType, ScansString, ShardChannels, Subscribes, Unsubscribes, WhileSubscribed, WholeDatabase,
 };
 use crate::command::Indexed::{Element, Length, Members, Pop, Push};
 use crate::command::{Command, Control, Handler, KeyAccess, KeyPositions, Run, SessionCommand};
@@ -199,7 +199,8 @@ pub static COMMANDS: &[Command] = &[
     whole_database("dbsize", 1, KeyAccess::Read, database::dbsize).via(Handler::Dbsize),
     update("decr", 2, strings::decr).with(AddsData).event("incrby"),
     update("decrby", 3, strings::decrby).with(AddsData).event("incrby"),
-    on_keys("del", -2, (1, -1, 1), keys::del).via(Handler::Del).with(HeaderOnly).overwrites().splits(Count),
+    on_keys("del", -2, (1, -1, 1), keys::del).via(Handler::Del).with(HeaderOnly).with(AllowsSiblings).overwrites()
+        .splits(Count),
     control("discard", 1, Control::Discard),
     read("dump", 2, dump::dump).with(ScansString).with(NullIfAbsent),
     keyless("echo", 2, keyless::echo),
@@ -208,7 +209,7 @@ pub static COMMANDS: &[Command] = &[
     script("evalsha", EvalKind { is_by_id: true, is_read_only: false }),
     script("evalsha_ro", EvalKind { is_by_id: true, is_read_only: true }),
     control("exec", 1, Control::Exec).with(Barrier),
-    read_all("exists", -2, (1, -1, 1), keys::exists).with(HeaderOnly).splits(Count),
+    read_all("exists", -2, (1, -1, 1), keys::exists).with(HeaderOnly).with(AllowsSiblings).splits(Count),
     update("expire", -3, expiry::expire),
     update("expireat", -3, expiry::expireat),
     read("expiretime", 2, expiry::expiretime).with(HeaderOnly),
@@ -263,7 +264,7 @@ pub static COMMANDS: &[Command] = &[
     on_keys("mset", -3, (1, -1, 2), strings::mset).via(Handler::Mset).with(AddsData).overwrites().splits(Acknowledge)
         .event("set"),
     on_keys("msetnx", -3, (1, -1, 2), strings::msetnx).via(Handler::Msetnx).with(AddsData).with(HeaderOnly)
-        .event("set"),
+        .with(AllowsSiblings).event("set"),
     control("multi", 1, Control::Multi),
     read_all("object", -2, (2, 2, 1), keys::object).subcommands(subcommands::OBJECT),
     update("persist", 2, expiry::persist),
@@ -305,7 +306,7 @@ pub static COMMANDS: &[Command] = &[
         .events(events::set),
     update("setbit", 4, bits::setbit).with(AddsData),
     put("setex", 4, strings::setex).with(AddsData).overwrites().events(events::setex),
-    put("setnx", 3, strings::setnx).with(AddsData).with(HeaderOnly).event("set"),
+    put("setnx", 3, strings::setnx).with(AddsData).with(HeaderOnly).with(AllowsSiblings).event("set"),
     update("setrange", 4, strings::setrange).with(AddsData),
     read_all("sinter", -2, (1, -1, 1), sets::sinter),
     read_all("sintercard", -3, (0, 1, 0), sets::sintercard),
@@ -330,10 +331,11 @@ pub static COMMANDS: &[Command] = &[
     store("sunionstore", -3, (1, -1, 1), sets::sunionstore).with(AddsData),
     immediate("sunsubscribe", -1, SessionCommand::Sunsubscribe).with(Unsubscribes).with(ShardChannels),
     keyless("time", 1, keyless::time).with(ReadsClock),
-    read_all("touch", -2, (1, -1, 1), keys::exists).with(HeaderOnly).splits(Count),
+    read_all("touch", -2, (1, -1, 1), keys::exists).with(HeaderOnly).with(AllowsSiblings).splits(Count),
     read("ttl", 2, expiry::ttl).with(HeaderOnly),
     read("type", 2, keys::type_of).with(HeaderOnly).with(ReadsType),
-    on_keys("unlink", -2, (1, -1, 1), keys::del).via(Handler::Del).with(HeaderOnly).overwrites().splits(Count),
+    on_keys("unlink", -2, (1, -1, 1), keys::del).via(Handler::Del).with(HeaderOnly).with(AllowsSiblings).overwrites()
+        .splits(Count),
     immediate("unsubscribe", -1, SessionCommand::Unsubscribe).with(Unsubscribes),
     control("unwatch", 1, Control::Unwatch),
     listener("wait", 3, Handler::Wait).with(Barrier),

@@ -152,6 +152,8 @@ pub(super) fn keyless_time(server: &Server, command: &Command) -> u64 {
 fn needed_part(command: &Command) -> KeyPart {
     if !command.has(Flag::HeaderOnly) {
         KeyPart::Value
+    } else if command.has(Flag::AllowsSiblings) {
+        KeyPart::Existence
     } else if command.has(Flag::ReadsType) {
         KeyPart::Type
     } else {

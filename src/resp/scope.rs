@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini_collections as collections;
-use dynamomini_collections::Value;
+use dynamomini_collections::{Value, ValueKind};
 use dynamomini_commands::args::Args;
 use dynamomini_commands::envelope;
 use dynamomini_commands::envelope::{Caller, CommandOutput, TransactionReply};
@@ -72,6 +72,8 @@ pub(super) struct CommandScope {
 /// The part of a key that a read needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum KeyPart {
+    /// The only part that can be read of a key with siblings.
+    Existence,
     /// The existence, the expiry and the size.
     Header,
     /// The type too. A value that starts like a collection is read in full, because it is a string if it is malformed.
@@ -232,7 +234,7 @@ impl CommandScope {
 
     /// Checks whether a key exists.
     pub(super) async fn exists(&self, key: &Bytes) -> Result<bool, CommandError> {
-        Ok(self.read_part(key, KeyPart::Header).await?.value.is_some())
+        Ok(self.read_part(key, KeyPart::Existence).await?.value.is_some())
     }
 
     /// Waits until all earlier commands of the connection are answered, and returns a scope with a new deadline. A client
@@ -275,6 +277,22 @@ impl CommandScope {
             }
         }
         Ok(states)
+    }
+
+    /// Returns the types of each key's values: none if the key is absent, and one for each sibling otherwise.
+    pub(super) async fn read_kinds(&self, keys: &[Bytes]) -> Result<Vec<Vec<ValueKind>>, CommandError> {
+        let mut all_kinds = Vec::with_capacity(keys.len());
+        while all_kinds.len() < keys.len() {
+            let scope = if all_kinds.is_empty() { Cow::Borrowed(self) } else { Cow::Owned(self.with_new_deadline()) };
+            for outcome in scope.get_some(&keys[all_kinds.len()..], KeyPart::Type).await? {
+                let mut kinds = Vec::new();
+                for sibling in outcome.map_err(|error| CommandError::from_read(&error))?.siblings {
+                    kinds.extend(sibling_state(sibling, KeyPart::Type)?.value.map(|value| value.kind()));
+                }
+                all_kinds.push(kinds);
+            }
+        }
+        Ok(all_kinds)
     }
 
     /// Reads the first of these keys, and as many of the following keys as fit into one step.
@@ -376,7 +394,7 @@ impl CommandScope {
 
     /// Reads a key for `WATCH`. Returns the state that the key must still have when the transaction commits.
     pub(super) async fn watch(&self, key: &Bytes) -> Result<Watch, CommandError> {
-        Ok(watch_of(&self.get_one(key, KeyPart::Header).await?))
+        Ok(watch_of(&self.get_one(key, KeyPart::Existence).await?))
     }
 
     /// Like [`Self::watch`], and also returns the state of the key.
@@ -629,17 +647,20 @@ impl CommandScope {
     }
 }
 
-/// Converts the result of a read. If the key has siblings, its header is that of the newest one, and it has no value that
-/// could be returned without hiding the others.
-fn key_state(server: &Server, found: KeyRead, part: KeyPart) -> Result<KeyState, CommandError> {
-    if part == KeyPart::Value && found.siblings.len() > 1 {
+/// Converts the result of a read. Fails if the state of one sibling would hide the others.
+fn key_state(server: &Server, mut found: KeyRead, part: KeyPart) -> Result<KeyState, CommandError> {
+    if part != KeyPart::Existence && found.siblings.len() > 1 {
         server.local.count_siblings_found();
         return Err(CommandError::SIBLINGS);
     }
-    let newest = found.siblings.into_iter().max_by_key(|sibling| (sibling.stamp, sibling.dot));
-    let Some(SiblingInfo { value, expires_at, omitted_bytes, .. }) = newest else { return Ok(KeyState::default()) };
+    let Some(sibling) = found.siblings.pop() else { return Ok(KeyState::default()) };
+    sibling_state(sibling, part)
+}
+
+fn sibling_state(sibling: SiblingInfo, part: KeyPart) -> Result<KeyState, CommandError> {
+    let SiblingInfo { value, expires_at, omitted_bytes, .. } = sibling;
     debug_assert!(part != KeyPart::Value || omitted_bytes == 0, "only a read of headers cuts values short");
-    if part == KeyPart::Header || omitted_bytes > 0 {
+    if matches!(part, KeyPart::Existence | KeyPart::Header) || omitted_bytes > 0 {
         return Ok(KeyState::of_header(value.len() + omitted_bytes, expires_at));
     }
     KeyState::new(Some(LiveValue { value: value.0, expires_at }))

@@ -147,14 +147,15 @@ fn commands_neither_hide_nor_drop_siblings() {
                 ["GET cart", "MGET other cart", "GETEX cart", "DUMP cart", "EVAL return(redis.call('GET','cart')) 0"];
             let writes =
                 ["EXPIRE cart 9", "GETEX cart EX 9", "APPEND cart x", "INCR cart", "GETDEL cart", "SET cart 3 GET"];
-            for command in reads.iter().chain(&writes) {
+            let headers = ["STRLEN cart", "TYPE cart", "TTL cart", "PEXPIRETIME cart", "MEMORY USAGE cart"];
+            for command in reads.iter().chain(&headers).chain(&writes) {
                 let reply = redis.call(command).await;
                 assert!(reply.is_error_with("CONFLICT"), "{command}: {reply}");
             }
-            for reply in redis.pipeline(&writes).await {
+            for reply in redis.pipeline(&[&writes[..], &headers[..]].concat()).await {
                 assert!(reply.is_error_with("CONFLICT"), "in a pipeline: {reply}");
             }
-            expect(redis, &[("EXISTS cart", "1"), ("SETNX cart 3", "0")]).await;
+            expect(redis, &[("EXISTS cart", "1"), ("TOUCH other cart", "1"), ("SETNX cart 3", "0")]).await;
             assert_eq!(client.get("cart").await.unwrap().siblings.len(), 2);
 
             assert!(!redis.call(replacement).await.is_error());
@@ -166,6 +167,22 @@ fn commands_neither_hide_nor_drop_siblings() {
         client.put("lock", "new", PutOptions::default().ttl(Duration::from_secs(1))).await.unwrap();
         sleep(Duration::from_secs(2)).await;
         expect(redis, &[("SETNX lock mine", "0"), ("GET lock", r#""old""#), ("APPEND lock er", "5")]).await;
+    });
+}
+
+#[test]
+fn scan_finds_the_type_of_every_sibling() {
+    with_cluster(founded_with(RedisMapping::Shared), async |cluster| {
+        let redis = &mut cluster.listeners.connection(1);
+        expect(redis, &[("HSET cart milk 1", "1")]).await;
+        cluster.client(1).await.put("cart", "text", PutOptions::default()).await.unwrap();
+        let exchanges = [
+            ("TYPE cart", "-CONFLICT"),
+            ("SCAN 0 COUNT 1000 TYPE hash", r#"["0" ["cart"]]"#),
+            ("SCAN 0 COUNT 1000 TYPE string", r#"["0" ["cart"]]"#),
+            ("SCAN 0 COUNT 1000 TYPE list", r#"["0" []]"#),
+        ];
+        expect(redis, &exchanges).await;
     });
 }
 

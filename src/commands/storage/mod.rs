@@ -45,6 +45,11 @@ pub(super) trait Storage: Clone + 'static {
         self.get(key)
     }
 
+    /// Checks whether the state of a key is that of only one of several siblings.
+    fn has_siblings(&self) -> bool {
+        false
+    }
+
     /// Writes an available key, or deletes it if the state has no value.
     fn put(&mut self, key: &Bytes, state: KeyState);
 

@@ -72,7 +72,7 @@ impl Storage for OneKey {
     }
 
     fn get(&self, key: &Bytes) -> Result<KeyState, CommandError> {
-        if self.has_siblings && self.changed.is_none() {
+        if self.has_siblings() {
             return Err(CommandError::SIBLINGS);
         }
         self.get_header(key, true)
@@ -81,6 +81,10 @@ impl Storage for OneKey {
     fn get_header(&self, key: &Bytes, _: bool) -> Result<KeyState, CommandError> {
         debug_assert!(self.check_key(key).is_ok(), "the executor checks every key");
         Ok(self.state().clone())
+    }
+
+    fn has_siblings(&self) -> bool {
+        self.has_siblings && self.changed.is_none()
     }
 
     fn put(&mut self, key: &Bytes, state: KeyState) {
@@ -152,6 +156,27 @@ mod tests {
             ("ping; echo a; time", "+PONG $1 a *2 $4 1000 $1 0"),
         ] {
             assert_eq!(run(&mut executor(None), commands), replies, "{commands}");
+        }
+    }
+
+    #[test]
+    fn only_existence_is_known_of_siblings() {
+        let with_siblings = || {
+            let mut executor = executor(None);
+            executor.storage.original = KeyState::new(Some(LiveValue { value: "1".into(), expires_at: None })).unwrap();
+            executor.storage.has_siblings = true;
+            executor
+        };
+        for command in ["get k", "strlen k", "type k", "ttl k", "pexpiretime k", "memory usage k"] {
+            assert!(run(&mut with_siblings(), command).starts_with("-CONFLICT "), "{command}");
+        }
+        for (commands, replies) in [
+            ("exists k; touch k; setnx k a; msetnx k a", ":1 :1 :0 :0"),
+            ("set k abc; strlen k", "+OK :3"),
+            ("del k; ttl k", ":1 :-2"),
+            ("unlink k; type k", ":1 +none"),
+        ] {
+            assert_eq!(run(&mut with_siblings(), commands), replies, "{commands}");
         }
     }
 

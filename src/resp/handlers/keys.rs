@@ -17,7 +17,7 @@ use futures_util::future::join_all;
 use rand::RngExt;
 
 use crate::handlers::pages::{CollectedKeys, Pages, SAMPLE_MIN};
-use crate::scope::{CommandScope, KeyPart, KeyWrite};
+use crate::scope::{CommandScope, KeyWrite};
 use crate::{atomic_request, handlers, limits, topology};
 
 /// The maximum number of keys that one command deletes concurrently.
@@ -166,9 +166,9 @@ pub(crate) async fn scan(scope: CommandScope, args: Args) -> CommandResult {
     let mut keys: Vec<Bytes> = keys.into_iter().filter(|key| is_listed(key) && options.matches(key)).collect();
 
     if let Some(kind) = &options.kind {
-        let states = scope.read_parts(&keys, KeyPart::Type).await?;
-        let mut is_kind =
-            states.iter().map(|state| state.value.as_ref().is_some_and(|value| is(kind, value.kind().name())));
+        // A key with siblings is listed under the type of each. An error would keep the scan from ever completing.
+        let all_kinds = scope.read_kinds(&keys).await?;
+        let mut is_kind = all_kinds.iter().map(|kinds| kinds.iter().any(|found| is(kind, found.name())));
         keys.retain(|_| is_kind.next().unwrap_or(false));
     }
     Ok(page_reply(next.map_or(0, u64::from), keys))
