@@ -130,12 +130,17 @@ impl FromStr for Users {
     fn from_str(text: &str) -> Result<Self, UsersError> {
         let mut users = BTreeMap::new();
         for (index, line) in text.lines().enumerate() {
+            // Errors are logged, and a password may have been typed into any field, so they quote nothing from the file.
+            let line_error = |problem: &str| UsersError::Line { line: index + 1, problem: problem.to_owned() };
+            // An editor may show a lone CR as a line end. The next user would become part of this line or its comment.
+            if line.contains('\r') {
+                return Err(line_error("a carriage return has no line feed after it (end lines with LF or CR LF)"));
+            }
+
             // `#` starts a comment only at the start of a field, because a key prefix may contain `#`. Truncating the
             // prefix at that character would grant access to more keys.
             let mut fields = line.split_whitespace().take_while(|field| !field.starts_with('#'));
             let Some(name) = fields.next() else { continue };
-            // Errors are logged, and a password may have been typed into any field, so they quote nothing from the file.
-            let line_error = |problem: &str| UsersError::Line { line: index + 1, problem: problem.to_owned() };
 
             let password = match fields.next() {
                 Some("nopass") => None,
@@ -212,6 +217,8 @@ mod tests {
             ("a", "line 1: the password is missing"),
             ("\na xyz", "line 2: field 2 is not a SHA-256 hash"),
             ("a nopass *:get x", "line 1: field 4 is not a valid grant"),
+            ("# Users\ra nopass *:*\r", "line 1: a carriage return has no line feed"),
+            ("a nopass\r\nb nopass # old\rc nopass\n", "line 2: a carriage return has no line feed"),
             ("a nopass\na nopass", "line 2: an earlier line has the same user name"),
         ] {
             let error = text.parse::<Users>().unwrap_err().to_string();
