@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dynamomini::client::Client;
-use dynamomini_resp::{Mode, Settings};
+use dynamomini_resp::{Mode, PipelineOrder, Settings};
 use dynamomini_wire::examine::{RedisLimitation, ReportScope};
 use tokio::time::sleep;
 
@@ -73,6 +73,38 @@ fn each_kind_is_recorded_with_its_remedy() {
         for (commands, subject, remedy) in cases {
             let matches = |hit: &RedisLimitation| hit.subject.ends_with(subject) && hit.remedy.contains(remedy);
             assert!(recorded.iter().any(|hit| matches(hit) && hit.count == 1), "{commands}: {recorded:#?}");
+        }
+    });
+}
+
+#[test]
+fn default_rules_are_recorded_with_their_settings() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation).await;
+        let client = cluster.client(1).await;
+        let pipeline = (0..100).map(|number| format!("SET k{number} 1")).collect::<Vec<_>>().join("; ");
+        let cases = [
+            ("MSET a 1 b 1", "MSET on several keys", r#"redis.multi_key = "per-key""#),
+            (pipeline.as_str(), "writes ran one at a time", r#"redis.pipelines = "concurrent""#),
+        ];
+
+        // An operator who has made a choice gets no report, even if the order is the default one.
+        cluster.configure_listener(1, Settings { pipelines: Some(PipelineOrder::Writes), ..settings() });
+        for (commands, ..) in cases {
+            send(&cluster, commands).await;
+        }
+        assert_eq!(limitations(&client).await, []);
+
+        cluster.configure_listener(1, Settings { pipelines: None, splits_commands: false, ..settings() });
+        for (commands, ..) in cases {
+            send(&cluster, commands).await;
+        }
+        let recorded = limitations(&client).await;
+        assert_eq!(recorded.len(), cases.len(), "{recorded:#?}");
+        for (_, subject, setting) in cases {
+            let hit = recorded.iter().find(|hit| hit.subject.ends_with(subject)).expect(subject);
+            assert!(hit.remedy.contains(setting) && hit.remedy.contains("--atomic true"), "{hit:?}");
+            assert_eq!(hit.count, 1, "{hit:?}");
         }
     });
 }
