@@ -111,6 +111,26 @@ fn reads_streams_of_redis_5() {
     assert_eq!(stream_in(&dump), expected);
 }
 
+/// Redis loads such a stream, so it must cost neither the stream nor the keys after it.
+#[test]
+fn ignores_the_stored_length_of_a_stream() {
+    // The length follows the listpack of the only node, and precedes the last ID.
+    let offset = 1 + OLD_STREAM.windows(4).position(|bytes| bytes == b"\xff\x01\x01\x02").unwrap();
+    let dump_with_length = |length: u8| {
+        let mut stream = OLD_STREAM.to_vec();
+        stream[offset] = length;
+        [&b"REDIS0009\x0f\x01k"[..], &stream[1..], b"\x00\x01s\x01v\xff", NO_CHECKSUM].concat()
+    };
+    let expected = stream_in(&dump_with_length(1));
+    assert_eq!(expected.entries.len(), 1);
+
+    for length in [0, 3] {
+        let dump = dump_with_length(length);
+        assert_eq!(stream_in(&dump), expected, "length {length}");
+        assert_eq!(values(read(&dump, 100).unwrap())[1..], [string("v")], "length {length}");
+    }
+}
+
 /// The budget can run out anywhere in a stream, and the parser must still find its end.
 #[test]
 fn streams_round_trip_or_exceed_the_budget() {
