@@ -18,8 +18,9 @@ const BUFFER_LEN: usize = 64 * 1024;
 const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
 
 const SUPPORTED_FORMATS: &str = "expected JSON objects such as {\"key\": \"k\", \"value\": \"v\"}, one per line or in an \
-                                 array, or a Redis dump (RDB); JSON must be UTF-8, or UTF-16 with a byte order mark, and \
-                                 the only supported compression is gzip; to read a backup, use `dynamomini backup restore`";
+                                 array, with no other text before them, or a Redis dump (RDB), but not an append-only \
+                                 file; JSON must be UTF-8, or UTF-16 with a byte order mark, and the only supported \
+                                 compression is gzip; to read a backup, use `dynamomini backup restore`";
 
 /// An input whose format has been detected.
 pub struct Source {

@@ -79,7 +79,8 @@ fn rejects_unsupported_formats() {
     let unmarked = |to_bytes: fn(u16) -> [u8; 2]| -> Vec<u8> {
         r#"{"key":"a","value":"1"}"#.encode_utf16().flat_map(to_bytes).collect()
     };
-    let cases: [&[u8]; 15] = [
+    let cases: [&[u8]; 16] = [
+        b"Export of Monday, 9:00\n{\"key\":\"a\",\"value\":\"1\"}",
         b"key,value\na,1\n",
         b"\xef\xbb\xbfREGION;VALUE\r\n",
         b"\xff\xfek\0\t\0v\0",
@@ -102,7 +103,7 @@ fn rejects_unsupported_formats() {
         }
     }
     for error in [error(AOF_BASE), error(gzip(AOF_BASE))] {
-        assert!(error.contains("append-only"), "{error}");
+        assert!(error.contains("this is a Redis append-only file"), "{error}");
     }
 }
 
@@ -118,8 +119,9 @@ fn invalid_elements_fail_on_their_own() {
     assert!(outcomes[0].as_ref().unwrap_err().starts_with("element 1 (line 2) "), "{outcomes:?}");
     assert_eq!(outcomes[1..], [Err("element 2 (line 3) is not a JSON object".into()), Ok(("b".into(), "]".into()))]);
 
-    let outcomes = read("Export of Monday, 9:00\n{\"key\":\"a\",\"value\":\"1\"}").unwrap();
-    assert_eq!(outcomes, [Err("line 1 is not a JSON object".into()), Ok(("a".into(), "1".into()))]);
+    let outcomes = read("{\"key\":\n{\"key\":\"a\",\"value\":\"1\"}\nEnd of the export").unwrap();
+    assert!(outcomes[0].as_ref().unwrap_err().starts_with("line 1 is invalid"), "{outcomes:?}");
+    assert_eq!(outcomes[1..], [Ok(("a".into(), "1".into())), Err("line 3 is not a JSON object".into())]);
 }
 
 #[test]
