@@ -3,7 +3,7 @@
 use std::io::{ErrorKind, Write};
 use std::sync::Arc;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use dynamomini_client::{CausalContext, Client, Found, ScanOptions, Sibling};
 use dynamomini_collections::{Header, Value};
@@ -28,7 +28,10 @@ const PROGRESS_KEYS: u64 = 1_000;
 pub enum ExportFormat {
     JsonLines,
     /// A Redis dump, which can hold only one value per key.
-    Rdb,
+    Rdb {
+        /// Whether a key with siblings is exported with its latest value. Otherwise, it fails the export.
+        may_drop_siblings: bool,
+    },
 }
 
 /// The result of an export.
@@ -47,14 +50,16 @@ pub struct Exporter<'w> {
     output: &'w mut dyn Write,
     /// The encoder for a Redis dump, or `None` if the export format is JSON lines.
     dump: Option<rdb::Writer>,
+    may_drop_siblings: bool,
     buffer: Vec<u8>,
     report: ExportReport,
 }
 
 impl<'w> Exporter<'w> {
     pub fn new(output: &'w mut dyn Write, format: ExportFormat) -> Self {
-        let dump = (format == ExportFormat::Rdb).then(rdb::Writer::default);
-        Self { output, dump, buffer: Vec::new(), report: ExportReport::default() }
+        let dump = (format != ExportFormat::JsonLines).then(rdb::Writer::default);
+        let may_drop_siblings = format == ExportFormat::Rdb { may_drop_siblings: true };
+        Self { output, dump, may_drop_siblings, buffer: Vec::new(), report: ExportReport::default() }
     }
 
     /// Checks whether no key has been exported so far.
@@ -179,6 +184,13 @@ impl<'w> Exporter<'w> {
         self.report.keys += 1;
         match (&mut self.dump, found.siblings.iter().max_by_key(|sibling| (sibling.stamp, sibling.dot))) {
             (Some(dump), Some(latest)) => {
+                // Only `finish` writes the end of a dump, so no reader accepts the output of a failed export.
+                ensure!(
+                    found.siblings.len() == 1 || self.may_drop_siblings,
+                    "key '{}' has siblings, but a Redis dump holds only one value per key; write a merged value, export \
+                     JSON lines, or pass --force to keep only the latest value of each key",
+                    escape(key)
+                );
                 self.report.keys_with_dropped_siblings += u64::from(found.siblings.len() > 1);
                 let value = Value::decode(&latest.value).with_context(|| format!("key {}", escape(key)))?;
                 dump.key(key, &value, latest.expires_at).with_context(|| format!("key {}", escape(key)))?;

@@ -26,7 +26,7 @@ use crate::{Context, output};
 #[command(
     after_help = "Writes one namespace as JSON lines in the format of `scan --values --json`. If FILE ends in .rdb, \
 the output is instead a Redis dump of all Redis databases, or of the namespace given by --namespace. `import` reads both formats. If a key has several concurrent values \
-(siblings), a Redis dump contains only the latest value. FILE is created with mode 0600.
+(siblings), the export of a Redis dump fails unless --force is given. FILE is created with mode 0600.
 
 With --backup, the keys are read from a backup and no cluster is contacted. The export then contains the keys as they \
 were in the backup, even if they have since been deleted from the cluster.
@@ -62,8 +62,9 @@ pub(crate) struct Args {
     /// namespace.
     #[arg(long, value_name = "NUMBER", requires = "backup")]
     run: Option<u32>,
-    /// Skip corrupt parts of the backup.
-    #[arg(long, requires = "backup")]
+    /// Accept an incomplete export: keep only the latest sibling of each key in a Redis dump, and skip corrupt parts of
+    /// the backup.
+    #[arg(long)]
     force: bool,
     #[command(flatten)]
     encoding: KeyEncoding,
@@ -77,7 +78,7 @@ impl Args {
         let prefix = encoding.decode(&prefix)?;
         let is_rdb =
             rdb || all_databases || !listed.is_empty() || file.extension().is_some_and(|extension| extension == "rdb");
-        let format = if is_rdb { ExportFormat::Rdb } else { ExportFormat::JsonLines };
+        let format = if is_rdb { ExportFormat::Rdb { may_drop_siblings: force } } else { ExportFormat::JsonLines };
 
         let mut out_file = (file != Path::new("-")).then(|| OutFile::create_private(&file)).transpose()?;
         if out_file.is_none() {

@@ -447,6 +447,15 @@ async fn siblings_are_discarded_only_with_force() {
     cli(&cluster, &["backup", "create", &backups]).await;
     cli(&cluster, &["export", &export]).await;
 
+    for (file, source) in [("cluster.rdb", &[][..]), ("backup.rdb", &["--backup", backups.as_str()][..])] {
+        let dump = path(file);
+        let command = [&["export", dump.as_str(), "--namespace", "default"][..], source].concat();
+        let error = failure(&cluster, &command).await;
+        assert!(error.contains("key 'cart:7' has siblings"), "{error}");
+        assert!(!Path::new(&dump).exists(), "a rejected export has left {file}");
+        assert_eq!(cli(&cluster, &[&command[..], &["--force"][..]].concat()).await["several"], 1);
+    }
+
     let expected = "1 key with siblings, such as 'cart:7'";
     let convert = ["namespace", "set", "default", "--atomic", "true"];
     let restore = ["backup", "restore", &backups, "--replace", "--yes"];
