@@ -11,11 +11,12 @@ use dynamomini_backup::reader::{BackupReader, ReadOptions};
 use dynamomini_backup::{namespaces, redis_mapping};
 use dynamomini_client::Client;
 use dynamomini_common::escape::join;
+use dynamomini_config::ClientConfig;
 use dynamomini_model::types::Namespace;
 use dynamomini_placement::redis_databases::RedisDatabases;
 use serde_json::json;
 
-use crate::backup::{describe_sources, warn_if_partial};
+use crate::backup::{describe_sources, handoff, warn_if_partial};
 use crate::connect::{Connect, KeyEncoding};
 use crate::out_file::{OutFile, make_stdout_private};
 use crate::status_line::StatusLine;
@@ -62,8 +63,8 @@ pub(crate) struct Args {
     /// namespace.
     #[arg(long, value_name = "NUMBER", requires = "backup")]
     run: Option<u32>,
-    /// Accept an incomplete export: keep only the latest sibling of each key in a Redis dump, and skip corrupt parts of
-    /// the backup.
+    /// Accept an incomplete export: keep only the latest sibling of each key in a Redis dump, skip corrupt parts of the
+    /// backup, and continue if the wait for fallback nodes times out.
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -144,9 +145,7 @@ impl Args {
                     Some(namespace) => [(0, namespace.clone())].into(),
                     None => select(redis_mapping::databases(client).await?, &existing),
                 };
-                for namespace in databases.values() {
-                    namespaces::require_source(client, namespace)?;
-                }
+                prepare_sources(client, config, &databases, force).await?;
                 for (number, namespace) in &databases {
                     exporter.select_database(*number);
                     exporter.add_cluster(client, namespace, prefix.clone(), config.r, &on_progress).await?;
@@ -185,6 +184,20 @@ fn start_status(context: &Context, out_file: Option<&OutFile>, is_backup: bool) 
     let Some(unfinished) = out_file.and_then(OutFile::unfinished_path) else { return Ok(None) };
     let first_line = if is_backup { "reading the backup" } else { "0 keys exported" };
     StatusLine::start(context, first_line, "the export is incomplete", Some(unfinished.to_owned())).map(Some)
+}
+
+/// Checks that the namespaces exist, and waits until their owners have all acknowledged writes.
+async fn prepare_sources(
+    client: &Client,
+    config: &ClientConfig,
+    databases: &BTreeMap<u64, Namespace>,
+    force: bool,
+) -> anyhow::Result<()> {
+    let sources: Vec<Namespace> = databases.values().cloned().collect();
+    for namespace in &sources {
+        namespaces::require_source(client, namespace)?;
+    }
+    handoff::wait(client, config, &sources, force).await
 }
 
 fn note_dropped_siblings(keys: u64) {

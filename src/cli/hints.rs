@@ -10,6 +10,7 @@ use anyhow::bail;
 use dynamomini_common::meter::quantity::{bytes, span};
 use dynamomini_node::admin;
 use dynamomini_wire::examine::NodeReport;
+use dynamomini_wire::hints::HintsFor;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -19,7 +20,7 @@ use crate::table::{row, table};
 use crate::waiting::WaitFlags;
 use crate::{AlreadyReported, Context, collect, output};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments of `hints`.
 #[derive(Debug, clap::Args)]
@@ -85,13 +86,17 @@ impl Args {
 }
 
 /// Returns an upper bound on the number of hints that are at least `age` old. A whole partition that is marked for
-/// delivery counts as one hint. Returns `None` if a node did not respond or is still counting its hints.
+/// delivery counts as one hint.
+pub(crate) fn count_older(hints: &HintsFor, age: Duration) -> u64 {
+    if u128::from(hints.oldest_ms) >= age.as_millis() { hints.count + hints.marked } else { 0 }
+}
+
+/// Sums [`count_older`] over all nodes. Returns `None` if a node did not respond or is still counting its hints.
 fn count_pending(reports: &[StatusResponse], age: Duration) -> Option<u64> {
     let mut pending = 0;
     for (_, response) in reports {
         let status = response.as_ref().ok().filter(|status| status.stats.hints_counted)?;
-        let old = status.stats.hints_for.iter().filter(|hints| u128::from(hints.oldest_ms) >= age.as_millis());
-        pending += old.map(|hints| hints.count + hints.marked).sum::<u64>();
+        pending += status.stats.hints_for.iter().map(|hints| count_older(hints, age)).sum::<u64>();
     }
     Some(pending)
 }

@@ -435,6 +435,44 @@ async fn import_and_backup_explain_and_outlast_an_outage() {
     client.close().await;
 }
 
+/// Most of the keys have at most one owner among the two nodes that acknowledge them. The jobs start as soon as the
+/// other three nodes respond again.
+#[tokio::test]
+async fn backup_and_export_include_hinted_writes() {
+    const PUTS: usize = 40;
+    let mut cluster = Cluster::start(&[&["--nodes", "5"], &PARTITIONS[..]].concat()).await;
+    let backups = cluster.dir().join("backups").to_str().unwrap().to_owned();
+    let file = cluster.dir().join("all.jsonl").to_str().unwrap().to_owned();
+    let client = cluster.pinned(0).await;
+    for node in 2..5 {
+        cluster.kill(node).await;
+    }
+    for key in 0..PUTS {
+        let put = async || client.put(format!("k{key}"), "value", PutOptions::default()).await.is_ok();
+        eventually("two nodes acknowledge the put", put).await;
+    }
+    client.close().await;
+
+    for node in 2..5 {
+        cluster.launch(node);
+    }
+    let client = cluster.client().await;
+    for node in 2..5 {
+        eventually("the node responds", async || client.status(&cluster.name(node)).await.is_ok()).await;
+    }
+    client.close().await;
+    let create = ["backup", "create", backups.as_str(), "--namespace", "default"];
+    let export = ["export", file.as_str()];
+    let (backup, exported) = tokio::join!(cli(&cluster, &create), cli(&cluster, &export));
+    assert_eq!(backup["keys"], PUTS, "{backup}");
+    assert_eq!(exported["keys"], PUTS, "{exported}");
+
+    // One node that is down needs no flag.
+    cluster.wait_until_connected().await;
+    cluster.kill(4).await;
+    assert_eq!(cli(&cluster, &[&create[..], &["--full"][..]].concat()).await["keys"], PUTS);
+}
+
 #[tokio::test]
 async fn siblings_are_discarded_only_with_force() {
     let cluster = Cluster::start(&[&["--nodes", "1", "--storage", "memory"], &PARTITIONS[..]].concat()).await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use dynamomini_backup::create::{BackupReport, Destination, create};
-use dynamomini_backup::{Scope, limits};
+use dynamomini_backup::{Scope, limits, namespaces};
 use dynamomini_common::env::{Env, millis};
 use dynamomini_common::escape::join;
 use dynamomini_common::meter::quantity;
@@ -14,7 +14,7 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use crate::backup::progress::ProgressDisplay;
-use crate::backup::{format_time, interruption};
+use crate::backup::{format_time, handoff, interruption};
 use crate::connect::Connect;
 use crate::{Context, out_file, output};
 
@@ -24,6 +24,9 @@ use crate::{Context, out_file, output};
 metadata, the expiry time and any tombstone. The cluster keeps serving requests. Nodes throttle the backup, as they do \
 other background work. A backup holds one consistent state of each atomic namespace. In an ordinary namespace, \
 different keys are read at different times.
+
+The command first waits for up to two minutes until fallback nodes have handed their writes over to the owners. One \
+node may be down.
 
 If DIR already contains a backup of this cluster, only the changes since that backup are saved. If the earlier backups \
 are corrupt, a full backup is created instead. An interrupted backup resumes when you repeat the command. Requires an \
@@ -42,13 +45,16 @@ pub(super) struct Args {
     /// Create a full backup even if an incremental one is possible.
     #[arg(long)]
     full: bool,
+    /// If the wait for fallback nodes times out, create the backup without the writes that only they hold.
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     connect: Connect,
 }
 
 impl Args {
     pub(super) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let Self { path, full, connect } = self;
+        let Self { path, full, force, connect } = self;
         let to_stdout = path == Path::new("-");
         if to_stdout && std::io::stdout().is_terminal() {
             bail!("refusing to write a binary backup to a terminal; give a directory, or redirect the output");
@@ -62,6 +68,12 @@ impl Args {
         };
 
         let (report, elapsed) = connect.run(context, async |client, config| {
+            let selected = match &scope {
+                Scope::All => namespaces::existing(client),
+                Scope::Namespace(name) => namespaces::require_source(client, name).map(|()| vec![name.clone()])?,
+            };
+            handoff::wait(client, config, &selected, force).await?;
+
             let mut display = ProgressDisplay::new(context, !to_stdout);
             let interrupt = watch_signals(&context.env)?;
             let mut on_progress = |progress| display.update(progress);
@@ -142,7 +154,7 @@ fn summary_text(dir: &Path, scope: &Scope, report: &BackupReport, elapsed: Durat
     }
     if !report.unresponsive.is_empty() {
         text.push_str(&format!(
-            "no response from {}; writes that only fallback nodes hold are not in the backup\n",
+            "no response from {}; the keys were read from their other owners\n",
             join(&report.unresponsive)
         ));
     }

@@ -2,6 +2,7 @@
 
 mod abandon;
 mod create;
+pub(crate) mod handoff;
 mod list;
 mod namespaces;
 mod progress;
