@@ -3,6 +3,9 @@
 //!
 //! Plain reads and writes, and commands in an atomic namespace, must never fail. Conditional writes may fail while a node
 //! restarts, but they must be safe throughout, and must succeed through every node while the nodes run different versions.
+//!
+//! Quorums and durability are the defaults. The sloppy quorums of release 0.5.0 cannot make a read miss a write here,
+//! because three nodes leave no fallback node, and a node stops only while the other two have caught up.
 
 use std::path::Path;
 
@@ -19,16 +22,13 @@ use crate::workload::Workload;
 use crate::{atomic_data, stream_data};
 
 const LOAD: Load = Load { requests: usize::MAX, per_second: 50, keys: 40 };
-const SETTINGS: [&str; 6] = [
+const SETTINGS: [&str; 4] = [
     "--",
-    // On nodes of release 0.5.0, sloppy quorums would allow a read to miss a write.
-    "--set=namespaces.default.sloppy=false",
     // Few partitions keep anti-entropy short.
     "--set=cluster.partitions=16",
     // Redis commands get no retries, so a busy machine or a slow disk must not make them time out.
     "--set=timeouts.request_ms=25000",
     "--set=timeouts.replica_ms=10000",
-    "--set=storage.durability=interval",
 ];
 const DATA_SET: [&str; 4] = ["--keys", "200", "--value-size", "uniform:24..2000"];
 
@@ -155,8 +155,15 @@ fn has_bridges(log: &Path) -> bool {
 /// The cleaner releases files between those with cold data. The only node would serve no reads if it suspected a loss.
 #[tokio::test]
 async fn previous_release_reads_a_log_with_bridges() {
-    // The previous release has no quorum with fewer nodes than half of N.
-    let flags = [&["--nodes", "1"][..], &SETTINGS, &["--set=namespaces.default.n=1"]].concat();
+    let settings = [
+        // The previous release has no quorum with fewer nodes than half of N.
+        "--set=namespaces.default.n=1",
+        // With sloppy quorums, it would serve reads despite a suspected loss.
+        "--set=namespaces.default.sloppy=false",
+        // The writes are sequential, and need not wait for a sync each.
+        "--set=storage.durability=interval",
+    ];
+    let flags = [&["--nodes", "1"][..], &SETTINGS, &settings].concat();
     let mut cluster = Cluster::start_default(&flags).await;
     let cold = |number: u8| vec![number; 60_000];
     let client = cluster.client().await;
