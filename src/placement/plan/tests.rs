@@ -59,6 +59,24 @@ fn join_moves_its_share_without_losing_replicas() {
 }
 
 #[test]
+fn join_notes_that_atomic_namespaces_gain_no_capacity() {
+    let ordinary = view(&FOUR);
+    let conversion = anchor::make_atomic(ordinary.info(), ordinary.layout(), &Namespace::default());
+    let mut layout = ordinary.layout().clone();
+    layout.current = conversion.apply(ordinary.layout()).unwrap().last_placement().clone();
+    let atomic = ClusterView::new(ordinary.info().with_layout(layout)).unwrap();
+    let note = |view: &ClusterView, change: &Change| {
+        let plan = Plan::new(view, change, &observations(&["n1", "n2", "n3", "n4", "n5"])).unwrap();
+        plan.notes.into_iter().find(|note| note.contains("gain no capacity"))
+    };
+
+    assert!(note(&atomic, &join("n5")).unwrap().ends_with(": default"));
+    assert_eq!(note(&ordinary, &join("n5")), None);
+    assert_eq!(note(&atomic, &Change::Leave { name: name("n4") }), None);
+    assert_eq!(note(&atomic, &Change::Weight { name: name("n4"), weight: 200 }), None);
+}
+
+#[test]
 fn dangers_are_reported() {
     let danger = |nodes: &[(&str, &str)], alive: &[&str], change: &Change| {
         let plan = Plan::new(&view(nodes), change, &observations(alive)).unwrap();
