@@ -79,6 +79,10 @@ struct CreateArgs {
     /// Succeed without any change if the namespace exists.
     #[arg(long)]
     if_not_exists: bool,
+    /// Reuse the name of a dropped namespace although some members have not confirmed the drop. If they are cut off
+    /// and still running, the writes that they acknowledge are deleted.
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     flags: SettingFlags,
 }
@@ -240,8 +244,9 @@ async fn list(context: &Context, client: &Client) -> anyhow::Result<()> {
 
 impl CreateArgs {
     fn run(self, context: &Context) -> anyhow::Result<()> {
-        let Self { name, like, if_not_exists, flags } = self;
-        let settings = flags.settings()?;
+        let Self { name, like, if_not_exists, force, flags } = self;
+        let mut settings = flags.settings()?;
+        settings.discard_siblings = force;
         let change =
             CatalogChange::CreateNamespace { namespace: name.clone(), like, n: flags.n, settings: settings.clone() };
         run_with_consensus_timeout(context, flags.connect, async |client| {

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use dynamomini_common::escape::join;
 use dynamomini_membership::members::peer::PeerState;
 use dynamomini_model::hash::ClusterHash;
-use dynamomini_model::types::NodeName;
+use dynamomini_model::types::{Namespace, NodeId, NodeName};
 use dynamomini_placement::anchor;
-use dynamomini_placement::catalog::{CatalogChange, CatalogError};
+use dynamomini_placement::catalog::{CatalogChange, CatalogError, Proposal};
 use dynamomini_placement::layout::{Ballot, Change, ChangeError, VoteRejection};
 use dynamomini_placement::plan::Shortage;
 use dynamomini_placement::view::ClusterView;
@@ -76,7 +77,23 @@ impl Rebalancer {
                 *keyspace = self.view().keyspace(namespace).cloned();
             }
 
-            let make = |view: &ClusterView| change.apply(view.info(), view.catalog());
+            let new_name = match &change {
+                CatalogChange::CreateNamespace { namespace, settings, .. } if !settings.discard_siblings => {
+                    Some(namespace)
+                }
+                _ => None,
+            };
+            if let Some(namespace) = new_name {
+                self.send_drop(namespace, deadline).await;
+            }
+
+            let make = |view: &ClusterView| -> Result<Proposal, CatalogError> {
+                let proposal = change.apply(view.info(), view.catalog())?;
+                if let Some(namespace) = new_name {
+                    self.check_name_reuse(view, namespace)?;
+                }
+                Ok(proposal)
+            };
             let changed = match propose::agree(self, make, deadline).await {
                 Ok(_) => true,
                 Err(ProposeError::Impossible(CatalogError::NoChange(_))) => false,
@@ -97,6 +114,44 @@ impl Rebalancer {
             let lagging = self.send_to_members(deadline).await?;
             Ok(Ok(CatalogOutcome::new(catalog, changed, lagging)))
         })
+    }
+
+    /// Returns the members that have not confirmed the last drop of a namespace with this name.
+    fn unaware_of_drop(&self, view: &ClusterView, namespace: &Namespace) -> Vec<NodeId> {
+        let Some(dropped_in) = view.catalog().last_drop(namespace.as_str()) else { return Vec::new() };
+        let state = self.ownership.state();
+        view.others()
+            .filter(|node| !view.layout().is_dead(&view.name_of(*node)))
+            .filter(|node| state.member_catalogs.get(node).is_none_or(|known| *known < dropped_in))
+            .collect()
+    }
+
+    /// Sends the catalog to the connected members that have not confirmed the last drop of a namespace with this name.
+    async fn send_drop(&self, namespace: &Namespace, deadline: Instant) {
+        let mut members = self.unaware_of_drop(&self.view(), namespace);
+        members.retain(|node| self.peer(*node).is_connected());
+        let deadline = deadline.min(Instant::now() + EXCHANGE_TIMEOUT);
+        let mut pushes = Vec::new();
+        for node in members {
+            pushes.push(timeout_at(deadline, self.push(node, EXCHANGE_TIMEOUT)));
+        }
+        // A member that does not respond stays unconfirmed, which `check_name_reuse` reports.
+        join_all(pushes).await;
+    }
+
+    /// Rejects the name of a dropped namespace while some member may still serve that namespace. A client could not tell
+    /// it from the new one, and the writes that such members acknowledge would be deleted.
+    fn check_name_reuse(&self, view: &ClusterView, namespace: &Namespace) -> Result<(), CatalogError> {
+        let members = self.unaware_of_drop(view, namespace);
+        if members.is_empty() {
+            return Ok(());
+        }
+        Err(CatalogError::Invalid(format!(
+            "{} did not confirm the drop of namespace {namespace}, and could acknowledge writes that are deleted later; \
+             wait until all members are reachable, or use `dynamomini namespace create {namespace} --force` if they are \
+             down and not just cut off",
+            join(members.into_iter().map(|node| view.name_of(node)))
+        )))
     }
 
     /// Waits until this node has every change that a majority of the voters has, not counting voters that may have

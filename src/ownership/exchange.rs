@@ -80,9 +80,18 @@ impl Rebalancer {
             LayoutReply::Synced { update, report } => {
                 let versions = update.versions;
                 self.apply_update(update).await?;
+                self.record_catalog_of(node, versions.catalog);
                 Ok((versions, report))
             }
             other => Err(unexpected(Reply::Layout(other))),
+        }
+    }
+
+    fn record_catalog_of(&self, node: NodeId, version: u64) {
+        if self.view().members().contains_key(&node) {
+            let mut state = self.ownership.state();
+            let known = state.member_catalogs.entry(node).or_default();
+            *known = version.max(*known);
         }
     }
 

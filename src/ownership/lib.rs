@@ -46,7 +46,7 @@ mod task_file;
 pub mod tasks;
 mod unsaved;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Deref;
 use std::path::Path;
@@ -357,6 +357,8 @@ struct OwnershipState {
     /// deleted. The entry is valid only while the store is in that epoch.
     discarded: Option<(Epoch, u64)>,
     held_joins: Vec<HeldJoin>,
+    /// The highest catalog version that each member has reported to this process.
+    member_catalogs: BTreeMap<NodeId, u64>,
 }
 
 /// A node that has put off its automatic join.

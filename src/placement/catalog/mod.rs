@@ -134,11 +134,18 @@ impl Catalog {
 
     /// Returns whether a namespace with this name was ever dropped, even if it has since been created again.
     pub fn has_dropped(&self, name: &str) -> bool {
+        self.last_drop(name).is_some()
+    }
+
+    /// Returns the latest version that dropped a namespace with this name.
+    pub fn last_drop(&self, name: &str) -> Option<u64> {
         use std::ops::Bound::{Included, Unbounded};
-        let from_name = self.dropped.range::<str, _>((Included(name), Unbounded)).map(|(keyspace, _)| keyspace);
+        let from_name = self.dropped.range::<str, _>((Included(name), Unbounded));
         from_name
-            .take_while(|keyspace| keyspace.as_str().starts_with(name))
-            .any(|keyspace| keyspace.namespace() == name)
+            .take_while(|(keyspace, _)| keyspace.as_str().starts_with(name))
+            .filter(|(keyspace, _)| keyspace.namespace() == name)
+            .map(|(_, version)| *version)
+            .max()
     }
 
     /// Applies the catalog to a list of configured namespaces, and returns the namespaces that exist, sorted by name.

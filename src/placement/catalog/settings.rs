@@ -44,8 +44,12 @@ pub struct NamespaceSettings {
     /// an ownership change, and cannot become ordinary again.
     #[serde(skip)]
     pub atomic: Option<bool>,
-    /// Whether a namespace may become atomic or last-write-wins although some keys have siblings. Those keys then keep
-    /// only their latest value. This is not a setting of the namespace, and applies only to this change.
+    /// Whether the change may lose data. This is not a setting of the namespace, and applies only to this change.
+    ///
+    /// - A namespace may become atomic or last-write-wins although some keys have siblings. Those keys then keep only
+    ///   their latest value.
+    /// - A new namespace may take the name of a dropped one although some members have not confirmed the drop. The
+    ///   writes that those members acknowledge are deleted once they learn of it.
     #[serde(skip)]
     pub discard_siblings: bool,
 }

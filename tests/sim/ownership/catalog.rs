@@ -43,6 +43,11 @@ fn ttl(hours: u64) -> NamespaceSettings {
     settings
 }
 
+fn forced(mut settings: NamespaceSettings) -> NamespaceSettings {
+    settings.discard_siblings = true;
+    settings
+}
+
 /// Repeats an attempt until it succeeds, and panics with its last error after `limit`.
 async fn retry<T, E: std::fmt::Debug>(limit: Duration, attempt: impl AsyncFn() -> Result<T, E>) -> T {
     let start = Instant::now();
@@ -155,7 +160,7 @@ async fn node_misses_changes(simulation: Simulation, is_paused: bool) {
         admin.alter_namespace(Namespace::default(), ttl(100)).await.unwrap();
         admin.drop_namespace(second_namespace()).await.unwrap();
         admin.drop_namespace(orders.clone()).await.unwrap();
-        admin.create_namespace(orders.clone(), Some(5), ttl(2)).await.unwrap();
+        admin.create_namespace(orders.clone(), Some(5), forced(ttl(2))).await.unwrap();
         assert_eq!(values(&admin.in_namespace(orders.clone())).await, [""; 0]);
         sleep(Duration::from_secs(5)).await;
         let tasks = admin.tasks(TaskOrder::List).await.unwrap().tasks;
@@ -331,6 +336,38 @@ fn successor_does_not_reuse_the_dots_of_a_dropped_namespace() {
     });
 }
 
+/// n4 and n5 are cut off, and would acknowledge writes to the dropped namespace.
+#[test]
+fn name_is_reused_only_after_all_members_know_of_the_drop() {
+    simulate(7, 0.0, |simulation| async move {
+        let cluster = start_cluster(&simulation, 5, false).await;
+        let admin = cluster.pinned(1, 1).await;
+        let name = namespace("orders");
+        let create = async || admin.create_namespace(name.clone(), None, ttl(1)).await;
+        create().await.unwrap();
+
+        cluster.partition(&[1, 2, 3], &[4, 5], true);
+        admin.drop_namespace(name.clone()).await.unwrap();
+        let error = create().await.unwrap_err().to_string();
+        assert!(error.contains("did not confirm the drop") && error.contains("--force"), "{error}");
+        assert!(error.contains("n4") && error.contains("n5") && !error.contains("n2"), "{error}");
+        admin.create_namespace(namespace("other"), None, ttl(1)).await.unwrap();
+
+        cluster.partition(&[1, 2, 3], &[4, 5], false);
+        retry(TIMEOUT, &create).await;
+
+        // A member that has confirmed the drop need not be reachable.
+        retry(TIMEOUT, async || {
+            let lagging = admin.alter_namespace(name.clone(), ttl(2)).await.unwrap().lagging;
+            if lagging.is_empty() { Ok(()) } else { Err(lagging) }
+        })
+        .await;
+        assert!(admin.drop_namespace(name.clone()).await.unwrap().lagging.is_empty());
+        cluster.isolate(5, true);
+        create().await.unwrap();
+    });
+}
+
 /// A write waits in a paused node while its namespace is dropped and created again.
 #[test]
 fn delayed_write_does_not_reach_the_successor() {
@@ -345,7 +382,7 @@ fn delayed_write_does_not_reach_the_successor() {
         let abandoned = timeout(Duration::from_millis(100), writer.set("key", "late")).await;
         assert!(abandoned.is_err(), "the paused node responded");
         admin.drop_namespace(name.clone()).await.unwrap();
-        admin.create_namespace(name.clone(), None, ttl(1)).await.unwrap();
+        admin.create_namespace(name.clone(), None, forced(ttl(1))).await.unwrap();
         cluster.resume(3);
         settle(&cluster, &admin).await;
         sleep(Duration::from_secs(5)).await;
