@@ -59,7 +59,7 @@ pub(crate) fn check_keys(
     })
 }
 
-/// Counts all siblings of a namespace that is being converted. The error is [`ServeError::Invalid`] only if there are any.
+/// Counts all siblings of a namespace, however long that takes. The error is [`ServeError::Invalid`] only if there are any.
 pub(crate) fn check_final(core: Arc<Core>, namespace: Namespace) -> BoxFuture<'static, Result<(), ServeError>> {
     Box::pin(async move {
         wait_for_hints(&core).await?;
@@ -103,7 +103,7 @@ pub(crate) fn in_progress(namespace: &Namespace) -> ServeError {
     ServeError::Unavailable(format!("namespace {namespace} is becoming atomic").into())
 }
 
-fn keeps_siblings(view: &ClusterView, namespace: &Namespace) -> bool {
+pub(crate) fn keeps_siblings(view: &ClusterView, namespace: &Namespace) -> bool {
     view.atomicity(namespace) == Atomicity::Ordinary
         && view.policy(namespace).is_some_and(|policy| policy.conflict == ConflictPolicy::Siblings)
 }

@@ -20,6 +20,7 @@ use crate::admission::Admission;
 use crate::audit::AuditLog;
 use crate::client_gate::ClientGate;
 use crate::client_list::ClientLister;
+use crate::conflict_changes::ConflictChanges;
 use crate::exclusion::ExclusionState;
 use crate::process_host::ProcessHost;
 use crate::pubsub::Relay;
@@ -42,6 +43,7 @@ pub(crate) struct Core {
     pub(crate) rebalancer: Arc<Rebalancer>,
     /// The initial layout according to this node's configuration.
     pub(crate) founding_layout: Layout,
+    pub(crate) conflict_changes: ConflictChanges,
     /// The namespaces in the setting `redis.databases`.
     pub(crate) redis_databases: OnceLock<Vec<Namespace>>,
     pub(crate) timeouts: Timeouts,

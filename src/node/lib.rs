@@ -15,6 +15,7 @@ mod backup;
 mod catalog;
 mod client_gate;
 mod client_list;
+mod conflict_changes;
 mod conversion;
 mod core;
 mod examine;
@@ -103,6 +104,7 @@ use crate::admission::Admission;
 use crate::audit::AuditLog;
 use crate::client_gate::ClientGate;
 use crate::client_list::ClientLister;
+use crate::conflict_changes::ConflictChanges;
 use crate::core::Core;
 use crate::rate_limit::RateLimiter;
 use crate::report_cache::ReportCache;
@@ -175,6 +177,9 @@ pub enum StartError {
     /// The layout cannot be read.
     #[error("failed to read the layout in the data directory: {0}; check that the node's user can read it")]
     Layout(io::Error),
+    /// The list of the namespaces that keep siblings cannot be read.
+    #[error("failed to read the file `siblings` in the data directory: {0}; check that the node's user can read it")]
+    Siblings(io::Error),
     /// The file with the saved hash trees could not be emptied or removed after it was read. The node must not run in
     /// this state, because a later start would load the same trees, which would be stale by then.
     #[error("failed to truncate or remove the saved hash trees in {path}: {error}; remove the file manually", path = path.display())]
@@ -237,6 +242,22 @@ async fn load_trees(path: PathBuf, hash: ClusterHash, trees: &Arc<Trees>, env: &
     Ok(())
 }
 
+/// Starts the background work of a node.
+fn start_jobs(core: &Arc<Core>, joining: Option<JoinRole>) {
+    let gate_core = core.clone();
+    core.env.spawn("gate", async move { gate_core.client_gate.run(&gate_core.rebalancer, &gate_core.exclusion).await });
+    core.exclusion.refresh(&core.rebalancer);
+    core.env.job("exclusion", core.exclusion.clone().run(core.rebalancer.clone()));
+    dynamomini_repair::start(&core.repairer);
+    dynamomini_eviction::start(&core.atomic);
+    core.env.job("self_test", core.replica.clone().run_self_tests(core.env.clone()));
+    core.env.job("activity", examine::record_activity(core.clone()));
+    let checking_core = core.clone();
+    let check_siblings = move |namespace| conversion::check_final(checking_core.clone(), namespace);
+    dynamomini_ownership::start(&core.rebalancer, joining, Box::new(check_siblings));
+    core.env.job("convert", conflict_changes::run(core.clone()));
+}
+
 /// A running node.
 pub struct Node {
     core: Arc<Core>,
@@ -259,8 +280,9 @@ impl Node {
     ///
     /// # Errors
     /// Fails if `start` would fail because of that state or the cluster description.
-    pub fn check(cluster: ClusterInfo, data_dir: &Path) -> Result<(), StartError> {
+    pub fn check(mut cluster: ClusterInfo, data_dir: &Path) -> Result<(), StartError> {
         let (_, saved, catalog) = Ownership::open(Some(data_dir), &cluster).map_err(StartError::Layout)?;
+        ConflictChanges::open(Some(data_dir), &mut cluster).map_err(StartError::Siblings)?;
         initial_view(cluster, saved, catalog)?;
         Ok(Gossip::check_files(data_dir)?)
     }
@@ -276,10 +298,12 @@ impl Node {
     async fn assemble(parts: Parts, env: &Env) -> Result<Self, StartError> {
         // Nodes that share a process each have their own view of the time.
         let env = &env.with_clock(Arc::default());
-        let Parts { cluster, engine, endpoint, links, timeouts, admission_limits, clock_drift, hints_max, .. } = parts;
-        let Parts { gossip, process, trees: trees_path, .. } = parts;
+        let Parts { engine, endpoint, links, timeouts, admission_limits, clock_drift, hints_max, .. } = parts;
+        let Parts { mut cluster, gossip, process, trees: trees_path, .. } = parts;
         let OwnershipParts { data_dir, joining, founding, redis_mapping } = parts.ownership;
         let (ownership, saved, catalog) = Ownership::open(data_dir.as_deref(), &cluster).map_err(StartError::Layout)?;
+        let conflict_changes =
+            ConflictChanges::open(data_dir.as_deref(), &mut cluster).map_err(StartError::Siblings)?;
 
         let id = ClusterHash::node_id(&cluster.node);
         let founding_layout = cluster.layout.clone();
@@ -338,6 +362,7 @@ impl Node {
             activity: ActivityHistory::new(&base.meters),
             base,
             founding_layout,
+            conflict_changes,
             exclusion: Arc::default(),
             audit: AuditLog::default(),
             rate_limiter: RateLimiter::new(parts.rate_limits),
@@ -364,18 +389,7 @@ impl Node {
         catalog::follow_redis_mapping(&core);
         catalog::enforce_revocations(&core);
         dynamomini_ownership::restrict(&core.rebalancer).await;
-        let gate_core = core.clone();
-        core.env
-            .spawn("gate", async move { gate_core.client_gate.run(&gate_core.rebalancer, &gate_core.exclusion).await });
-        core.exclusion.refresh(&core.rebalancer);
-        core.env.job("exclusion", core.exclusion.clone().run(core.rebalancer.clone()));
-        dynamomini_repair::start(&core.repairer);
-        dynamomini_eviction::start(&core.atomic);
-        core.env.job("self_test", core.replica.clone().run_self_tests(core.env.clone()));
-        core.env.job("activity", examine::record_activity(core.clone()));
-        let checking_core = core.clone();
-        let check_siblings = move |namespace| conversion::check_final(checking_core.clone(), namespace);
-        dynamomini_ownership::start(&core.rebalancer, joining, Box::new(check_siblings));
+        start_jobs(&core, joining);
         endpoint.serve(Serve(core.clone()));
         gossip::start(core.clone(), &core.gossip, prepared);
         Ok(Self { core, endpoint, storage, trees: trees_path })

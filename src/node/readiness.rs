@@ -63,6 +63,7 @@ fn reasons(core: &Core, needs_space: impl Fn() -> bool, quorum_problems: Vec<Str
 
     reasons.extend(base.peers.endpoint().chain().iter().find_map(|link| certificate_problem(link, base.env.host_ms())));
     reasons.extend(clock_problem(base.env.host_ms(), base.env.wall_ms()));
+    reasons.extend(core.conflict_changes.not_ready_reason(&core.view()));
 
     let other = |text: String| NotReady::new(NotReadyCause::Other, text);
     let mut reasons: Vec<NotReady> = reasons.into_iter().map(other).collect();

@@ -1,5 +1,7 @@
 //! A namespace does not become atomic or last-write-wins while that would discard siblings, unless the change is forced.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use dynamomini::client::{Client, PutOptions};
 use dynamomini::cluster::NamespaceSettings;
@@ -11,9 +13,10 @@ use dynamomini_placement::anchor;
 use dynamomini_placement::layout::{Change, Stage};
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::rpc::{ReplicaWrite, Reply, Request, StorageKeyRef};
+use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup, node};
-use crate::fixtures::library::{eventually, three_nodes, with_cluster};
+use crate::fixtures::library::{eventually, on_disks, three_nodes, wait_until_connected, with_cluster};
 use crate::layouts::wait_until_stable;
 use crate::world::EPOCH_MS;
 
@@ -95,6 +98,61 @@ fn forced_settings_discard_siblings() {
             assert_eq!(values(&client, "cart").await, 1);
         });
     }
+}
+
+/// Gives a key siblings, and restarts each node with last-write-wins in its configuration.
+async fn configure_last_write_wins(cluster: &mut Cluster) {
+    put_siblings(&cluster.client(1).await, "cart").await;
+    cluster.info.namespaces[0].1.conflict = ConflictPolicy::LastWriteWins;
+    for number in 1..=3 {
+        cluster.stop(number).await;
+        cluster.restart_node(number).await;
+        wait_until_connected(cluster).await;
+        eventually("the node reports the siblings", async || {
+            let reasons = cluster.node(number).observer().not_ready_reasons().join("; ");
+            reasons.contains("has 1 key with siblings, such as 'cart'") && reasons.contains("--force")
+        })
+        .await;
+    }
+}
+
+fn is_last_write_wins(cluster: &Cluster, number: usize) -> bool {
+    let view = cluster.node(number).local().view();
+    view.policy(&Namespace::default()).unwrap().conflict == ConflictPolicy::LastWriteWins
+}
+
+#[test]
+fn configured_last_write_wins_waits_until_siblings_are_resolved() {
+    with_cluster(Setup { survives_crash: true, ..on_disks() }, async |mut cluster| {
+        configure_last_write_wins(&mut cluster).await;
+        let client = cluster.client(2).await;
+        assert_eq!(values(&client, "cart").await, 2);
+
+        client.set("cart", "milk, bread").await.unwrap();
+        // The nodes count again once per minute.
+        let deadline = Instant::now() + Duration::from_secs(120);
+        while !(1..=3).all(|number| is_last_write_wins(&cluster, number) && cluster.is_ready(number)) {
+            assert!(Instant::now() < deadline, "the nodes have not applied the change");
+            sleep(Duration::from_millis(200)).await;
+        }
+
+        cluster.stop(1).await;
+        cluster.restart_node(1).await;
+        assert!(is_last_write_wins(&cluster, 1), "a change that was applied is not held back again");
+    });
+}
+
+#[test]
+fn configured_last_write_wins_can_be_forced() {
+    with_cluster(Setup { survives_crash: true, ..on_disks() }, async |mut cluster| {
+        configure_last_write_wins(&mut cluster).await;
+        let client = cluster.pinned(2, 1).await;
+        let mut settings = last_write_wins();
+        settings.discard_siblings = true;
+        client.alter_namespace(Namespace::default(), settings).await.unwrap();
+        eventually("all nodes are ready", async || (1..=3).all(|number| cluster.is_ready(number))).await;
+        assert_eq!(values(&client, "cart").await, 1);
+    });
 }
 
 /// No replica has siblings, and only one of the three majorities sees both values.
