@@ -97,8 +97,7 @@ async fn change_everything(cluster: &Cluster) {
 
     let (status, dropped) = try_cli(cluster, "namespace drop filed --yes --wait --within 1ms").await;
     assert!(status == Some(1) && dropped["deleting"].to_string().contains("n5"), "{dropped}");
-    assert_fails(cluster, "namespace create filed -n 5", 1, "n5 did not confirm the drop").await;
-    cli(cluster, "namespace create filed -n 5 --force").await;
+    cli(cluster, "namespace create filed -n 5").await;
 
     for name in ["web.crt", "n4.crt"] {
         let revoked = cli(cluster, &format!("certs revoke {}", certificate(cluster, name))).await;

@@ -243,6 +243,31 @@ async fn features_work_in_a_mixed_cluster() {
     }
 }
 
+/// A node of each release copies the partitions that it gains, first when a namespace gets fewer copies and then more.
+#[tokio::test]
+async fn owners_change_in_a_mixed_cluster() {
+    let mut cluster = Cluster::start_from(previous_program(), &SETTINGS).await;
+    upgrade(&mut cluster, 0).await;
+    let config = cluster.client_config();
+    let cli = async |line: &str| run(program_path(), &config, &line.split(' ').collect::<Vec<_>>()).await;
+    let keys: Vec<String> = (0..100).map(|number| format!("key{number}")).collect();
+    let client = cluster.client().await;
+    for key in &keys {
+        client.set(key.clone(), key.clone()).await.unwrap();
+    }
+
+    cli("cluster copies default 1 --force --yes --wait").await;
+    cli("cluster weight n1 300 --force --yes --wait").await;
+    cli("cluster copies default 3 --force --yes --wait").await;
+
+    cluster.stop(0).await;
+    let client = cluster.pinned(1).await;
+    for key in &keys {
+        let found = client.get(key.clone()).await.unwrap();
+        assert_eq!(found.siblings.iter().map(|sibling| &sibling.value).collect::<Vec<_>>(), [key]);
+    }
+}
+
 #[tokio::test]
 async fn duplicate_of_a_released_node_exits() {
     let cluster = Cluster::start_from(previous_program(), &SETTINGS).await;
