@@ -79,7 +79,7 @@ struct CreateArgs {
     /// Succeed without any change if the namespace exists.
     #[arg(long)]
     if_not_exists: bool,
-    /// Reuse the name of a dropped namespace although some members have not confirmed the drop. If they are cut off
+    /// Reuse the name of a dropped namespace although several members have not confirmed the drop. If they are cut off
     /// and still running, the writes that they acknowledge are deleted.
     #[arg(long)]
     force: bool,
@@ -246,7 +246,7 @@ impl CreateArgs {
     fn run(self, context: &Context) -> anyhow::Result<()> {
         let Self { name, like, if_not_exists, force, flags } = self;
         let mut settings = flags.settings()?;
-        settings.discard_siblings = force;
+        settings.force = force;
         let change =
             CatalogChange::CreateNamespace { namespace: name.clone(), like, n: flags.n, settings: settings.clone() };
         run_with_consensus_timeout(context, flags.connect, async |client| {
@@ -288,7 +288,7 @@ impl SetArgs {
             // smaller than the current R or W, change R and W first. In all other cases change N first, because the new
             // R or W may be larger than the old N.
             let mut altered = settings.clone();
-            altered.discard_siblings = force;
+            altered.force = force;
             let converts = flags.atomic == Some(true) && !admin.is_or_becomes_atomic(&name).await?;
             if converts {
                 // The conversion is submitted as an ownership change, which has a plan and can be forced.

@@ -30,10 +30,9 @@ pub(super) async fn serve(
             }
             if let CatalogChange::AlterNamespace { namespace, settings } = &change {
                 if settings.atomic == Some(true) {
-                    conversion::check_keys(core.clone(), namespace.clone(), settings.discard_siblings, deadline)
-                        .await?;
+                    conversion::check_keys(core.clone(), namespace.clone(), settings.force, deadline).await?;
                 }
-                if settings.conflict == Some(ConflictPolicy::LastWriteWins) && !settings.discard_siblings {
+                if settings.conflict == Some(ConflictPolicy::LastWriteWins) && !settings.force {
                     conversion::check_last_write_wins(core, namespace, deadline).await?;
                 }
             }

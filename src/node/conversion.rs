@@ -40,12 +40,12 @@ const HINT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) fn check_keys(
     core: Arc<Core>,
     namespace: Namespace,
-    discard_siblings: bool,
+    force: bool,
     deadline: Instant,
 ) -> BoxFuture<'static, Result<(), ServeError>> {
     Box::pin(async move {
         check_reserved_keys(&core, &namespace, deadline).await?;
-        if discard_siblings || !keeps_siblings(&core.view(), &namespace) {
+        if force || !keeps_siblings(&core.view(), &namespace) {
             return Ok(());
         }
         let time = FIRST_COUNT_TIME.min(deadline.saturating_duration_since(Instant::now()) / 4);

@@ -78,9 +78,7 @@ impl Rebalancer {
             }
 
             let new_name = match &change {
-                CatalogChange::CreateNamespace { namespace, settings, .. } if !settings.discard_siblings => {
-                    Some(namespace)
-                }
+                CatalogChange::CreateNamespace { namespace, settings, .. } if !settings.force => Some(namespace),
                 _ => None,
             };
             if let Some(namespace) = new_name {
@@ -139,16 +137,16 @@ impl Rebalancer {
         join_all(pushes).await;
     }
 
-    /// Rejects the name of a dropped namespace while some member may still serve that namespace. A client could not tell
-    /// it from the new one, and the writes that such members acknowledge would be deleted.
+    /// Rejects the name of a dropped namespace while several members may still serve that namespace. A client could not
+    /// tell it from the new one, and the writes that they acknowledge would be deleted. One member alone has no quorum.
     fn check_name_reuse(&self, view: &ClusterView, namespace: &Namespace) -> Result<(), CatalogError> {
         let members = self.unaware_of_drop(view, namespace);
-        if members.is_empty() {
+        if members.len() <= 1 {
             return Ok(());
         }
         Err(CatalogError::Invalid(format!(
             "{} did not confirm the drop of namespace {namespace}, and could acknowledge writes that are deleted later; \
-             wait until all members are reachable, or use `dynamomini namespace create {namespace} --force` if they are \
+             wait until they are reachable, or use `dynamomini namespace create {namespace} --force` if they are \
              down and not just cut off",
             join(members.into_iter().map(|node| view.name_of(node)))
         )))

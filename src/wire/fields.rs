@@ -208,7 +208,7 @@ impl Message for Traced {
                 fields.field(SETTINGS_MAX_KEYS, 0, &mut settings.max_keys)?;
                 fields.field(SETTINGS_MAX_BYTES, 0, &mut settings.max_bytes)?;
                 fields.field(SETTINGS_ATOMIC, 0, &mut settings.atomic)?;
-                fields.named("discard_siblings", &mut settings.discard_siblings)?;
+                fields.named("force", &mut settings.force)?;
                 fields.field(SETTINGS_EVICTION, 0, &mut settings.eviction)
             }
             request => request.as_write_mut().map_or(Ok(()), |put| fields.field(PUT_ATTEMPT, 0, &mut put.attempt)),

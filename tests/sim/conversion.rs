@@ -92,7 +92,7 @@ fn forced_settings_discard_siblings() {
             let client = cluster.client(1).await;
             put_siblings(&client, "cart").await;
             let mut settings = settings();
-            settings.discard_siblings = true;
+            settings.force = true;
             client.alter_namespace(Namespace::default(), settings).await.unwrap();
             wait_until_stable(&cluster).await;
             assert_eq!(values(&client, "cart").await, 1);
@@ -148,7 +148,7 @@ fn configured_last_write_wins_can_be_forced() {
         configure_last_write_wins(&mut cluster).await;
         let client = cluster.pinned(2, 1).await;
         let mut settings = last_write_wins();
-        settings.discard_siblings = true;
+        settings.force = true;
         client.alter_namespace(Namespace::default(), settings).await.unwrap();
         eventually("all nodes are ready", async || (1..=3).all(|number| cluster.is_ready(number))).await;
         assert_eq!(values(&client, "cart").await, 1);

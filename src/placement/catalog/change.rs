@@ -214,7 +214,7 @@ impl Draft<'_> {
         let limits = (self.catalog.rate_limit(namespace), self.catalog.quota(namespace));
         let converts = self.set_atomic(namespace, settings.atomic)?;
         let choices = self.catalog.choices.clone();
-        if settings.atomic == Some(true) && settings.discard_siblings {
+        if settings.atomic == Some(true) && settings.force {
             self.catalog.choices.force(namespace, &self.layout);
         }
         let is_unchanged =

@@ -48,10 +48,10 @@ pub struct NamespaceSettings {
     ///
     /// - A namespace may become atomic or last-write-wins although some keys have siblings. Those keys then keep only
     ///   their latest value.
-    /// - A new namespace may take the name of a dropped one although some members have not confirmed the drop. The
+    /// - A new namespace may take the name of a dropped one although several members have not confirmed the drop. The
     ///   writes that those members acknowledge are deleted once they learn of it.
     #[serde(skip)]
-    pub discard_siblings: bool,
+    pub force: bool,
 }
 
 impl NamespaceSettings {
@@ -127,7 +127,7 @@ impl fmt::Display for NamespaceSettings {
             ("max_bytes", self.max_bytes.map(rate)),
             ("eviction", self.eviction.map(|eviction| eviction.to_string())),
             ("atomic", self.atomic.map(|atomic| atomic.to_string())),
-            ("discard_siblings", self.discard_siblings.then(|| true.to_string())),
+            ("force", self.force.then(|| true.to_string())),
         ];
         values.iter().try_for_each(|(name, value)| value.iter().try_for_each(|value| write!(f, " {name}={value}")))
     }

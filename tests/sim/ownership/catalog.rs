@@ -43,11 +43,6 @@ fn ttl(hours: u64) -> NamespaceSettings {
     settings
 }
 
-fn forced(mut settings: NamespaceSettings) -> NamespaceSettings {
-    settings.discard_siblings = true;
-    settings
-}
-
 /// Repeats an attempt until it succeeds, and panics with its last error after `limit`.
 async fn retry<T, E: std::fmt::Debug>(limit: Duration, attempt: impl AsyncFn() -> Result<T, E>) -> T {
     let start = Instant::now();
@@ -160,7 +155,7 @@ async fn node_misses_changes(simulation: Simulation, is_paused: bool) {
         admin.alter_namespace(Namespace::default(), ttl(100)).await.unwrap();
         admin.drop_namespace(second_namespace()).await.unwrap();
         admin.drop_namespace(orders.clone()).await.unwrap();
-        admin.create_namespace(orders.clone(), Some(5), forced(ttl(2))).await.unwrap();
+        admin.create_namespace(orders.clone(), Some(5), ttl(2)).await.unwrap();
         assert_eq!(values(&admin.in_namespace(orders.clone())).await, [""; 0]);
         sleep(Duration::from_secs(5)).await;
         let tasks = admin.tasks(TaskOrder::List).await.unwrap().tasks;
@@ -338,7 +333,7 @@ fn successor_does_not_reuse_the_dots_of_a_dropped_namespace() {
 
 /// n4 and n5 are cut off, and would acknowledge writes to the dropped namespace.
 #[test]
-fn name_is_reused_only_after_all_members_know_of_the_drop() {
+fn name_is_not_reused_while_its_namespace_may_be_served() {
     simulate(7, 0.0, |simulation| async move {
         let cluster = start_cluster(&simulation, 5, false).await;
         let admin = cluster.pinned(1, 1).await;
@@ -363,8 +358,14 @@ fn name_is_reused_only_after_all_members_know_of_the_drop() {
         })
         .await;
         assert!(admin.drop_namespace(name.clone()).await.unwrap().lagging.is_empty());
-        cluster.isolate(5, true);
+        cluster.partition(&[1, 2, 3], &[4, 5], true);
         create().await.unwrap();
+
+        admin.drop_namespace(name.clone()).await.unwrap();
+        create().await.unwrap_err();
+        let mut forced = ttl(1);
+        forced.force = true;
+        admin.create_namespace(name.clone(), None, forced).await.unwrap();
     });
 }
 
@@ -382,7 +383,7 @@ fn delayed_write_does_not_reach_the_successor() {
         let abandoned = timeout(Duration::from_millis(100), writer.set("key", "late")).await;
         assert!(abandoned.is_err(), "the paused node responded");
         admin.drop_namespace(name.clone()).await.unwrap();
-        admin.create_namespace(name.clone(), None, forced(ttl(1))).await.unwrap();
+        admin.create_namespace(name.clone(), None, ttl(1)).await.unwrap();
         cluster.resume(3);
         settle(&cluster, &admin).await;
         sleep(Duration::from_secs(5)).await;

@@ -84,7 +84,7 @@ pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client, journal: &
         (Feature::PubSub, Box::new(pubsub::PubSub::new(plan, cluster))),
         (Feature::Announcements, Box::new(announcements::Announcements::new(plan, cluster))),
         (Feature::Backups, Box::new(backups::Backups::new(client))),
-        (Feature::Namespaces, Box::new(namespaces::Namespaces::new(plan, client))),
+        (Feature::Namespaces, Box::new(namespaces::Namespaces::new(client))),
         (Feature::Renames, Box::new(renames::Renames::new(plan, cluster))),
         (Feature::OrderedWrites, Box::new(pipelines::Pipelines::new(plan, cluster))),
         (Feature::LargeValues, Box::new(large_values::LargeValues::new(plan, cluster, client))),

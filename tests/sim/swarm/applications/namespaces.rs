@@ -10,8 +10,7 @@ use dynamomini::cluster::NamespaceSettings;
 use rand::RngExt;
 
 use crate::swarm::applications::{Application, Round, Verdict, ensure, tolerate};
-use crate::swarm::faults::Fault;
-use crate::swarm::plan::{Plan, namespace};
+use crate::swarm::plan::namespace;
 
 const NAME: &str = "orders";
 const KEYS: usize = 3;
@@ -20,15 +19,11 @@ const INCARNATIONS_PER_ROUND: usize = 4;
 pub(super) struct Namespaces {
     client: Client,
     incarnations: usize,
-    /// Whether a minority of the members can be cut off together, and have a quorum for some keys.
-    may_outlive_drop: bool,
 }
 
 impl Namespaces {
-    pub(super) fn new(plan: &Plan, client: &Client) -> Self {
-        let has_partition = plan.faults.contains(&Fault::Partition) || plan.has_long_partition();
-        let may_outlive_drop = has_partition && plan.nodes() > 3;
-        Self { client: client.in_namespace(namespace(NAME)), incarnations: 0, may_outlive_drop }
+    pub(super) fn new(client: &Client) -> Self {
+        Self { client: client.in_namespace(namespace(NAME)), incarnations: 0 }
     }
 }
 
@@ -70,18 +65,7 @@ impl Application for Namespaces {
                     .retry("change a namespace", async || client.alter_namespace(namespace(NAME), settings(2)).await)
                     .await?;
                 let found = round.retry("scan a namespace", async || contents(client).await).await?;
-                if found != written && self.may_outlive_drop && round.next_burst(&mut rng).await {
-                    // Nodes that are cut off still serve a predecessor, and the writes that they accept are deleted with
-                    // it. Its keys must be gone once the cluster is healthy.
-                    while round.next_burst(&mut rng).await {}
-                    let is_gone = async || match contents(client).await {
-                        Ok(found) if found.is_subset(&written) => Ok(()),
-                        other => Err(other),
-                    };
-                    round.retry("delete the keys of a dropped namespace", is_gone).await?;
-                } else {
-                    ensure(found == written, || format!("{NAME} has {found:?} instead of {written:?}"))?;
-                }
+                ensure(found == written, || format!("{NAME} has {found:?} instead of {written:?}"))?;
 
                 round.next_burst(&mut rng).await;
                 let drop = async || tolerate(client.drop_namespace(namespace(NAME)).await, "does not exist");
