@@ -445,7 +445,7 @@ fn network(peers: &Peers) -> Vec<Family> {
         ),
         Family::gauge(
             "dynamomini_connections_served",
-            "Inbound connections from peers and clients.",
+            "Inbound QUIC connections from peers and native clients.",
             to_u64(net.open_connections.get()),
         ),
         failed,

@@ -30,7 +30,7 @@ const NODE_SETTINGS: &[Setting] = &[
     Setting::new("node.data_dir", Kind::Path, Value("data"), "Directory for all of the node's state. If the directory does not exist, the node creates it with owner-only permissions."),
     Setting::new("listen.quic", Kind::Listen, Value("0.0.0.0:7400"), "UDP address for nodes and clients (QUIC)."),
     Setting::new("listen.gossip", Kind::Listen, Value("0.0.0.0:7401"), "UDP address for gossip."),
-    Setting::new("listen.admin", Kind::Listen, Value("127.0.0.1:7402"), "TCP address of the HTTP listener for health checks and metrics. It has no authentication, so keep it on loopback."),
+    Setting::new("listen.admin", Kind::Listen, Value("127.0.0.1:7402"), "TCP address of the HTTP listener for health checks and metrics. It has no authentication, so open it only to your monitoring hosts."),
     Setting::new("listen.redis", Kind::Listen, Absent, "TCP address for Redis clients. Addresses other than loopback always use TLS. Disabled by default."),
     Setting::new("advertise.quic", Kind::HostPort, Absent, "Address at which other nodes and clients reach listen.quic. Defaults to the QUIC address in this node's [[members]] entry. Without such an entry, the default is listen.quic."),
     Setting::new("advertise.gossip", Kind::HostPort, Absent, "Address at which other nodes reach listen.gossip. Defaults to the gossip address in this node's [[members]] entry, or else to listen.gossip. If listen.gossip is a wildcard address, the host is taken from advertise.quic."),
