@@ -74,8 +74,19 @@ impl AtomicNamespaces {
             (quorum(&view, namespace, Verb::Read, None)?, keyspace.key(prefix), limits::SCAN_PAGE_MAX);
         let selection = Selection::All;
         let is_complete = &|_| false;
-        let scan =
-            Scan { coordinator, ring, needed, keyspace, prefix, limit, wall_ms: 0, selection, is_complete, scope };
+        let scan = Scan {
+            coordinator,
+            ring,
+            needed,
+            asks_all_owners: false,
+            keyspace,
+            prefix,
+            limit,
+            wall_ms: 0,
+            selection,
+            is_complete,
+            scope,
+        };
         let to_item =
             |_: &Bytes, key: &Bytes, state: &Siblings| is_user_data(key).then(|| (state.clone(), state.value_bytes()));
         scan.read(cursor, PageEnd::AtLimit, to_item).await

@@ -44,7 +44,19 @@ pub fn count<'a>(
         let prefix = keyspace.key(&[]);
         let limit = limits::SCAN_PAGE_MAX;
         let selection = Selection::Keys;
-        let scan = Scan { coordinator, ring, needed, keyspace, prefix, limit, wall_ms, selection, is_complete, scope };
+        let scan = Scan {
+            coordinator,
+            ring,
+            needed,
+            asks_all_owners: false,
+            keyspace,
+            prefix,
+            limit,
+            wall_ms,
+            selection,
+            is_complete,
+            scope,
+        };
         coordinator.meters.scans.increment();
 
         let started = Instant::now();

@@ -7,21 +7,25 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dynamomini_common::limits;
+use dynamomini_membership::members::peer::Access;
 use dynamomini_model::record;
 use dynamomini_model::types::{Consistency, Namespace};
 use dynamomini_model::version::Siblings;
 use dynamomini_placement::quorum::{Quorum, SiteMajorities};
+use dynamomini_placement::ring::Ring;
 use dynamomini_placement::view::ClusterView;
 use dynamomini_replica::locator::KeyLocator;
+use dynamomini_storage::StorageKey;
 use dynamomini_wire::backup::{BackupReply, ReadRequest, RecordsPageRequest};
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::error::{ServeError, Verb};
 use dynamomini_wire::rpc;
 use dynamomini_wire::rpc::Fetched;
 use futures_util::future::{BoxFuture, try_join_all};
+use tokio::time::Instant;
 
 use crate::read_level::{ReadLevel, ReadMode};
-use crate::scan::{PageEnd, Scan, Selection};
+use crate::scan::{PageEnd, Scan, Selection, needs_all_owners};
 use crate::scope::RequestScope;
 use crate::{Coordinator, get, keyspace, policy, quorum, ring, settle};
 
@@ -89,6 +93,7 @@ pub fn page<'a>(
             coordinator,
             ring,
             needed,
+            asks_all_owners: needs_all_owners(coordinator, &view, &namespace, needed),
             keyspace,
             prefix: keyspace.key(b""),
             limit: limits::SCAN_PAGE_MAX,
@@ -106,6 +111,30 @@ pub fn page<'a>(
         let (items, next) = scan.read(cursor, PageEnd::AtLimit, to_item).await?;
         Ok(BackupReply::Page { items, next })
     })
+}
+
+/// Brings the values of a key to all of its owners that are up, so that any majority has them. As in a scan, a failure
+/// leaves the decision to the majority.
+async fn repair_all_owners(
+    coordinator: &Coordinator,
+    ring: &Ring,
+    key: &StorageKey,
+    needed: Quorum,
+    scope: RequestScope<'_>,
+) {
+    let owners = ring.preference_list(coordinator.locator.partition_in(ring, key));
+    let available = owners.iter().filter(|owner| coordinator.peer(**owner).accepts(Access::Read)).count();
+    let available = u8::try_from(available).unwrap_or(u8::MAX);
+    if available <= needed.size() {
+        return;
+    }
+
+    let level = ReadLevel { needed: Quorum::any(available), mode: ReadMode::Repairing };
+    let now = Instant::now();
+    let scope = RequestScope { deadline: now + scope.deadline.saturating_duration_since(now) / 4, ..scope };
+    if let Err(error) = get::read(coordinator, ring, key, level, scope).await {
+        tracing::debug!(request = %scope.trace, %error, "failed to read a key from all owners; will use a majority");
+    }
 }
 
 /// Reads the records of the given keys. Returns as many as fit into a response, and at least one.
@@ -131,10 +160,14 @@ pub fn read<'a>(
         let plain = ReadLevel { needed, mode: ReadMode::Plain };
         let ring = ring(&view, &namespace)?;
         let keyspace = keyspace(&view, &namespace)?;
+        let asks_all_owners = needs_all_owners(coordinator, &view, &namespace, needed);
 
         let read_one = async |key: &Blob| {
             rpc::check_key(key)?;
             let storage_key = coordinator.locator.locate(keyspace, key).storage_key;
+            if asks_all_owners {
+                Box::pin(repair_all_owners(coordinator, ring, &storage_key, needed, scope)).await;
+            }
             let level = settle::level(coordinator, &view, &storage_key, needed).unwrap_or(plain);
             let state = Box::pin(get::read(coordinator, ring, &storage_key, level, scope)).await?;
             Ok::<_, ServeError>(to_fetched(&coordinator.locator, &namespace, key, &state, false))

@@ -8,6 +8,9 @@
 //! If fewer than R replicas hold a key's latest consensus proposal, that write may still fail. A scan of a majority
 //! [settles](super::settle) such a key before it returns the page.
 //!
+//! A `put` that fallback nodes have acknowledged can stay on a single owner while one of them is down. A scan then
+//! [reads every owner](needs_all_owners) that responds.
+//!
 //! A record's header has all that a merge needs, so a scan of keys reads and sends only headers. Such pages are often
 //! tiny, so one message requests those of many partitions.
 
@@ -24,11 +27,11 @@ use dynamomini_membership::members::peers::{CallOptions, PeerError, unexpected};
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::record;
 use dynamomini_model::record::{Outline, RecordError};
-use dynamomini_model::types::{Bucket, ConflictPolicy, NodeId, PartitionId};
+use dynamomini_model::types::{Bucket, ConflictPolicy, Namespace, NodeId, PartitionId};
 use dynamomini_model::version::Siblings;
 use dynamomini_placement::quorum::Quorum;
 use dynamomini_placement::ring::Ring;
-use dynamomini_placement::view::Atomicity;
+use dynamomini_placement::view::{Atomicity, ClusterView};
 use dynamomini_replica::fetch::FetchOptions;
 use dynamomini_replica::locator::key_ref;
 use dynamomini_replica::read_gate::ReadScope;
@@ -99,7 +102,20 @@ pub fn scan<'a>(
         let keyspace = keyspace(&view, &namespace)?;
         let prefix = keyspace.key(&prefix);
         let selection = if keys_only { Selection::Keys } else { Selection::Values };
-        let scan = Scan { coordinator, ring, needed, keyspace, prefix, limit, wall_ms, selection, is_complete, scope };
+        let asks_all_owners = needs_all_owners(coordinator, &view, &namespace, needed);
+        let scan = Scan {
+            coordinator,
+            ring,
+            needed,
+            asks_all_owners,
+            keyspace,
+            prefix,
+            limit,
+            wall_ms,
+            selection,
+            is_complete,
+            scope,
+        };
 
         let to_item = |_: &Bytes, key: &Bytes, state: &Siblings| {
             let position = coordinator.locator.hash().position(&namespace, key);
@@ -116,6 +132,18 @@ pub fn scan<'a>(
         let (items, next) = scan.read(cursor, page_end, to_item).await?;
         Ok(ScanReply { items, next })
     })
+}
+
+/// Checks whether a majority of the owners may lack a `put` although all hints that can be delivered have been. Each
+/// fallback node hands the write to one owner, so that is the case while a member is down.
+pub(crate) fn needs_all_owners(base: &NodeHandles, view: &ClusterView, namespace: &Namespace, needed: Quorum) -> bool {
+    let Some(policy) = view.policy(namespace) else { return false };
+    let has_sloppy_puts = policy.sloppy
+        && policy.conflict == ConflictPolicy::Siblings
+        && view.atomicity(namespace) == Atomicity::Ordinary;
+    let is_majority = needed.size() > policy.n / 2 && !needed.is_per_site();
+    let is_down = |member: &NodeId| !base.peer(*member).is_connected() || base.is_storage_down(*member);
+    has_sloppy_puts && is_majority && view.members().keys().any(is_down)
 }
 
 /// Returns the number of buckets that are likely to contain `wanted` more records or bytes, given that the
@@ -148,6 +176,8 @@ pub struct Scan<'a> {
     pub coordinator: &'a Arc<Coordinator>,
     pub ring: &'a Ring,
     pub needed: Quorum,
+    /// Whether the pages of owners beyond the quorum are merged too, as far as those owners respond.
+    pub asks_all_owners: bool,
     pub keyspace: &'a Keyspace,
     pub prefix: Bytes,
     /// The maximum number of keys in a response.
@@ -397,14 +427,15 @@ impl Scan<'_> {
     }
 
     /// Returns the best quorum among the owners of a partition that are connected and have not failed, or no owners if
-    /// there is none.
+    /// there is none. With [`Self::asks_all_owners`], returns all of them.
     pub(crate) fn preferred_quorum(&self, partition: PartitionId, failed: &[NodeId]) -> SmallVec<[NodeId; 3]> {
         let owners = self.ring.preference_list(partition);
         let mut chosen: SmallVec<[NodeId; 3]> = SmallVec::new();
         let scope = ReadScope::Range(partition, &self.prefix);
         for (_, node) in self.coordinator.rank_replicas(self.needed.eligible(owners), scope).0 {
             let is_connected = node == self.coordinator.id || self.coordinator.peer(node).is_link_up();
-            if self.needed.is_advanced_by(node, owners, &chosen) && !failed.contains(&node) && is_connected {
+            let is_wanted = self.asks_all_owners || self.needed.is_advanced_by(node, owners, &chosen);
+            if is_wanted && !failed.contains(&node) && is_connected {
                 chosen.push(node);
             }
         }
@@ -448,7 +479,13 @@ impl Scan<'_> {
         let owners = self.ring.preference_list(partition);
         let known = pages.iter().map(|(node, _)| *node);
         let untried = self.untried_owners(partition, &pages, failed);
-        let quorum = GatherQuorum::new([self.needed; 2], [owners, &[]], known, untried);
+        // A failure of the additional owners does not fail the scan, so they count only in the choice of whom to ask.
+        let mut wanted = self.needed;
+        if self.asks_all_owners {
+            let available = self.preferred_quorum(partition, failed).len();
+            wanted = Quorum::any(u8::try_from(available).unwrap_or(u8::MAX).max(self.needed.size()));
+        }
+        let quorum = GatherQuorum::new([wanted; 2], [owners, &[]], known, untried);
         let call = |node: NodeId| self.request_page(node, partition, after.clone()).boxed();
         let mut gather = Gather::new(quorum, coordinator.timeouts.hedge, call);
         let mut unanswered = Vec::new();
@@ -469,7 +506,8 @@ impl Scan<'_> {
             }
 
             let quorum = &mut gather.quorum;
-            if quorum.is_met() && pages.len() >= usize::from(self.needed.size()) {
+            let responders: SmallVec<[NodeId; 3]> = pages.iter().map(|(node, _)| *node).collect();
+            if self.is_quorum(owners, &responders) {
                 let failure = match self.merge_replicas(bucket, &pages).await {
                     Ok(page) if page.unsettled.is_empty() => return Ok(page),
                     Ok(page) => return self.settle_page(bucket, page).boxed().await,
