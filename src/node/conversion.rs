@@ -11,13 +11,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use dynamomini_common::escape::join;
 use dynamomini_coordinator::ClientPut;
 use dynamomini_coordinator::scan::PageEnd;
 use dynamomini_coordinator::scope::{RequestScope, StageTimings};
 use dynamomini_membership::members::peers::{CallOptions, unexpected};
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::internal_key;
-use dynamomini_model::types::{ConflictPolicy, Consistency, Namespace, NodeId, TraceId};
+use dynamomini_model::types::{ConflictPolicy, Consistency, Namespace, NodeId, NodeName, TraceId};
 use dynamomini_placement::view::{Atomicity, ClusterView};
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::catalog::SiblingCount;
@@ -86,7 +87,7 @@ pub(crate) fn check_last_write_wins<'a>(
         if count.is_partial {
             return Err(ServeError::Limit(format!(
                 "namespace {namespace} is too large to count its siblings within the timeout; raise the timeout, or \
-                 discard any siblings with `dynamomini namespace set --force`"
+                 discard any siblings by repeating the command with --force"
             ).into()));
         }
         Ok(())
@@ -146,6 +147,7 @@ async fn count_siblings(
     let mut cursor = None;
     loop {
         // Each sibling may be on another owner, so the records of all owners are merged, except for those that are down.
+        // While a member is down, a scan also asks the owners that this level does not require.
         let view = core.view();
         let replicas = view.policy(namespace).map_or(1, |policy| policy.n);
         let down = view.others().filter(|member| !is_up(core, &view, *member)).count();
@@ -202,7 +204,8 @@ fn is_up(core: &Core, view: &ClusterView, member: NodeId) -> bool {
 }
 
 /// Waits until the members that are up have delivered their current hints to each other. Until then, a sibling may exist
-/// only on fallback nodes, which a scan does not read.
+/// only on fallback nodes, which a scan does not read. It also waits while several members are down, because those may be
+/// acknowledging writes on the other side of a partition.
 async fn wait_for_hints(core: &Core) -> Result<(), ServeError> {
     let began = Instant::now();
     loop {
@@ -217,13 +220,16 @@ async fn wait_for_hints(core: &Core) -> Result<(), ServeError> {
         let members: Vec<NodeId> = view.members().keys().copied().filter(|node| is_up(core, &view, *node)).collect();
         let reports = try_join_all(members.iter().map(|member| hints_of(core, *member))).await?;
         let has_pending = |(hints, is_counted): &(Vec<HintsFor>, bool)| !is_counted || hints.iter().any(is_pending);
-        let Some(holder) = reports.iter().position(has_pending) else { return Ok(()) };
+        let down = view.others().filter(|node| !members.contains(node)).map(|node| view.name_of(node));
+        let down: Vec<NodeName> = down.filter(|name| !view.layout().is_dead(name)).collect();
+        let reason = match reports.iter().position(has_pending) {
+            Some(holder) => format!("{} has undelivered hints, which may hold siblings", view.name_of(members[holder])),
+            None if down.len() > 1 => format!("{} are down, and may hold siblings", join(down)),
+            None => return Ok(()),
+        };
 
         if began.elapsed() >= STEP_TIMEOUT {
-            let holder = view.name_of(members[holder]);
-            return Err(ServeError::Unavailable(
-                format!("{holder} has undelivered hints, which may hold siblings").into(),
-            ));
+            return Err(ServeError::Unavailable(reason.into()));
         }
         sleep(HINT_POLL_INTERVAL).await;
     }

@@ -1,9 +1,10 @@
 //! A namespace does not become atomic or last-write-wins while that would discard siblings, unless the change is forced.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dynamomini::client::{Client, PutOptions};
+use dynamomini::client::{Client, PutOptions, ScanOptions};
 use dynamomini::cluster::NamespaceSettings;
 use dynamomini::types::{ConflictPolicy, Epoch, Namespace};
 use dynamomini_model::hash::ClusterHash;
@@ -11,8 +12,9 @@ use dynamomini_model::record;
 use dynamomini_model::version::{Actor, Context, Dot, RequestId, Siblings, Stamp, Version};
 use dynamomini_placement::anchor;
 use dynamomini_placement::layout::{Change, Stage};
+use dynamomini_wire::backup::{BackupReply, BackupRequest, ReadRequest};
 use dynamomini_wire::blob::Blob;
-use dynamomini_wire::rpc::{ReplicaWrite, Reply, Request, StorageKeyRef};
+use dynamomini_wire::rpc::{Fetched, ReplicaWrite, Reply, Request, StorageKeyRef};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup, node};
@@ -207,6 +209,68 @@ fn conversion_finishes_while_a_member_is_down() {
         client.alter_namespace(Namespace::default(), atomic()).await.unwrap();
         cluster.wait_until_atomic(&[Namespace::default()]).await;
     });
+}
+
+/// A fallback node hands a put to one owner. The hints for the other owners may be on the member that is down.
+#[test]
+fn value_on_a_single_owner_is_found_while_another_member_is_down() {
+    with_cluster(Setup { nodes: 5, ..Setup::default() }, async |mut cluster| {
+        let client = cluster.pinned(1, 1).await;
+        let (view, namespace) = (client.view(), Namespace::default());
+        cluster.crash(5);
+        wait_until_failed(&cluster, &["n5"]).await;
+
+        let mut planted = BTreeSet::new();
+        for (index, key) in (0..60).map(|number| Bytes::from(format!("key{number}"))).enumerate() {
+            let owners = view.ring_of(&namespace).unwrap().preference_list(view.place(&namespace, &key).1);
+            if let Some(holder) = (1..=4).find(|number| ClusterHash::node_id(&node(*number)) == owners[index % 3]) {
+                plant(&cluster, holder, &key).await;
+                planted.insert(key);
+            }
+        }
+
+        for keys_only in [true, false] {
+            let mut scan = client.scan("", ScanOptions::default().keys_only(keys_only));
+            let mut found = BTreeSet::new();
+            while let Some((key, _)) = scan.next().await.unwrap() {
+                found.insert(key);
+            }
+            assert_eq!(found, planted, "keys only: {keys_only}");
+        }
+
+        // An incremental backup reads the changed keys one by one.
+        let keys = planted.into_iter().map(Blob).collect();
+        let request = Request::Backup(BackupRequest::Read(ReadRequest { namespace, keys, r: None }));
+        let reply = cluster.request_as("admin/orders", 1, request).await.unwrap();
+        let Reply::Backup(BackupReply::Read(records)) = reply else { panic!("{reply:?}") };
+        assert!(records.iter().all(|record| matches!(record, Fetched::Record(_))), "{records:?}");
+    });
+}
+
+/// Every key still has a majority, but n6 and n7 acknowledge puts behind a partition.
+#[test]
+fn siblings_are_not_counted_while_several_members_are_cut_off() {
+    with_cluster(Setup { nodes: 7, copies: Some(5), ..Setup::default() }, async |cluster| {
+        let client = cluster.pinned(1, 1).await;
+        cluster.partition(&[1, 2, 3, 4, 5], &[6, 7], true);
+        wait_until_failed(&cluster, &["n6", "n7"]).await;
+        client.alter_namespace(Namespace::default(), last_write_wins()).await.unwrap_err();
+        sleep(Duration::from_secs(30)).await;
+        assert!(!is_last_write_wins(&cluster, 1));
+
+        cluster.partition(&[1, 2, 3, 4, 5], &[6, 7], false);
+        let change = async || client.alter_namespace(Namespace::default(), last_write_wins()).await.is_ok();
+        eventually("the change succeeds", change).await;
+    });
+}
+
+/// Waits until n1 considers these members to have failed.
+async fn wait_until_failed(cluster: &Cluster, names: &[&str]) {
+    eventually("gossip reports the failure", async || {
+        let states = cluster.member_states(1).await;
+        names.iter().all(|name| states[*name].as_str() == "failed")
+    })
+    .await;
 }
 
 /// Stores a value on one node only, as a write at W = 1 on that node would during a network partition.
