@@ -40,6 +40,7 @@ pub(super) fn plan(
     for backup in directory.backups.values().filter(|backup| !backup.is_complete()) {
         let is_covered = manifest.scope == Scope::All || manifest.scope == backup.manifest.scope;
         if is_covered && resumable.is_none_or(|resumed| resumed.number != backup.number) {
+            tracing::warn!("unfinished backup {} cannot be resumed; will delete it and start again", backup.number);
             writer::remove(&backup.path)?;
         }
     }

@@ -118,7 +118,8 @@ fn classify_health(storage: &StorageState) -> Option<(Kind, Severity, &'static s
             kind,
             critical,
             "is down",
-            "check its disk and the kernel log, or its Redis server; the node recovers automatically once they work",
+            "correct the cause named above, and otherwise check its disk and the kernel log, or its Redis server; the \
+             node recovers automatically once they work",
         )),
         StorageHealth::ReadOnly => Some((
             kind,

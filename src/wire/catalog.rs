@@ -176,7 +176,8 @@ impl SiblingCount {
         Some(format!(
             "namespace {namespace} has {}, and would keep only the latest value of each; list them with `dynamomini \
              scan --namespace {namespace} --values --json | jq 'select(.siblings | length > 1)'` and write a merged value \
-             to each with `dynamomini set`, or discard the other values with `dynamomini namespace set --force`",
+             to each with `dynamomini set`, or discard the other values by making this change with `dynamomini namespace \
+             set {namespace}` and --force",
             self.describe()?
         ))
     }
