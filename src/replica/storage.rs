@@ -38,7 +38,7 @@ impl Replica {
         matches!(self.engine.health(), Health::LosingData { .. })
     }
 
-    /// Returns the time that a call to the store is expected to take.
+    /// Returns the time that the store is expected to take for a read and a following write.
     pub fn store_latency(&self) -> Duration {
         self.engine.latency()
     }

@@ -147,10 +147,11 @@ impl HealthMonitor {
         if average > limits::STORE_SLOW { Health::Slow { average } } else { Health::Ok }
     }
 
-    /// Returns the time that a call is expected to take. Unlike [`Self::health`], this soon reflects a single call that hangs.
+    /// Returns the time that a read and a following write are expected to take. Unlike [`Self::health`], this soon reflects
+    /// a single call that hangs.
     pub(crate) fn latency(&self) -> Duration {
         let state = self.lock();
-        state.average.max(state.longest_wait() / 2)
+        (2 * state.average).max(state.longest_wait() / 2)
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

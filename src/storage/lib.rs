@@ -834,7 +834,7 @@ impl Engine {
         dispatch!(self, engine => engine.health())
     }
 
-    /// Returns the time that a call is expected to take.
+    /// Returns the time that a read and a following write are expected to take.
     pub fn latency(&self) -> Duration {
         dispatch!(self, engine => engine.latency())
     }

@@ -254,6 +254,31 @@ fn slow_disks_at_all_owners_do_not_change_the_sequencer() {
     });
 }
 
+/// Each call is below the limit on the delay, but a batch makes several of them.
+#[test]
+fn sequencer_with_a_moderately_slow_store_is_replaced() {
+    simulate(1, 0.0, |simulation| async move {
+        let setup = Setup {
+            nodes: 3,
+            atomic: [Namespace::default()].into(),
+            durability: Some(Durability::EveryBatch),
+            uses_server: true,
+            ..Setup::default()
+        };
+        let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        // The nodes need this long to connect to each other.
+        sleep(Duration::from_secs(10)).await;
+        let mut others = cluster.running();
+        let sequencer = take_sequencer(&cluster, &mut others).await;
+        let terms = terms_at(&cluster, &others).await;
+
+        let slow = Some((Duration::from_millis(180), Duration::from_millis(220)));
+        cluster.host(sequencer).disk.set_faults(DiskFaults { slow, ..DiskFaults::default() });
+        increment(&cluster, &others, Duration::from_secs(10)).await;
+        assert!(terms_at(&cluster, &others).await > terms, "the sequencer has not resigned");
+    });
+}
+
 /// The sequencer reaches only one of the four other owners. Only that owner and the sequencer have clients.
 #[test]
 fn sequencer_without_a_majority_is_replaced() {
