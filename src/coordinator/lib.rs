@@ -200,7 +200,7 @@ pub fn has_quorums(owners: Owners<'_>, needed: [Quorum; 2], counts: impl Fn(&Nod
     needed[0].is_met(owners.read, &counts) && (owners.other.is_empty() || needed[1].is_met(owners.other, &counts))
 }
 
-/// Fails if gossip reports so many owners as down that the others are no quorum. The error tells a client that waiting
+/// Fails if so many owners are known to be down that the others are no quorum. The error tells a client that waiting
 /// is pointless, unless the client itself can reach those owners.
 pub fn check_owners_are_up(
     base: &NodeHandles,
@@ -208,7 +208,12 @@ pub fn check_owners_are_up(
     owners: &[NodeId],
     needed: Quorum,
 ) -> Result<(), ServeError> {
-    let is_up = |owner: &NodeId| base.peer(*owner).state() != PeerState::Down;
+    let is_up = |owner: &NodeId| match base.peer(*owner).state() {
+        PeerState::Down => false,
+        // A node that is cut off from everyone slows down its probes, so its gossip takes long to report each member.
+        PeerState::Unreachable => base.view().others().any(|other| base.peer(other).is_connected()),
+        _ => true,
+    };
     if needed.is_met(owners, is_up) {
         return Ok(());
     }
