@@ -3,6 +3,8 @@
 //! Every forwarded operation has an ID, and each repetition at another owner is a numbered [`Attempt`] with that ID. A
 //! proposal has space for only a few IDs, so the commands that wait for one key are forwarded together and share one.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use dynamomini_common::env::millis;
 use dynamomini_common::limits;
@@ -11,6 +13,7 @@ use dynamomini_model::record;
 use dynamomini_model::types::NodeId;
 use dynamomini_model::version::RequestId;
 use dynamomini_placement::quorum::Quorum;
+use dynamomini_placement::view::ClusterView;
 use dynamomini_replica::locator::Owners;
 use dynamomini_replica::read_gate::ReadScope;
 use dynamomini_replica::stats::Stage;
@@ -56,7 +59,8 @@ struct Sent {
     forwarding: Forwarding,
     /// The ID that all attempts share, if this node may repeat the operations.
     id: Option<RequestId>,
-    layout: u64,
+    /// The view from which the owners were chosen.
+    view: Arc<ClusterView>,
 }
 
 impl StateMachine for Forwarder {
@@ -169,7 +173,7 @@ impl Forwarder {
         let id = (failover == Failover::Supersede).then(|| shared.next_id());
         let mut forwarding = Forwarding::new(Attempts::new(order, deadline), failover, needed, trace);
         forwarding.has_script = self.operations.iter().any(|pending| shared.has_script(&pending.submission));
-        Ok(Some(Sent { forwarding, id, layout: view.version() }))
+        Ok(Some(Sent { forwarding, id, view }))
     }
 
     fn send(&self, sent: &Sent, node: NodeId, sequence: u8, deadline: Instant, step: &mut Step<'_>) {
@@ -191,7 +195,7 @@ impl Forwarder {
         if node != step.shared.id {
             submission.known_values = self.known.as_ref().map(|(_, digest)| *digest);
             let call = PeerCall::Forward { sequence, request: Box::new(Request::Submit(submission)) };
-            return step.call(node, call, CallOptions { trace, deadline, layout: Some(sent.layout) });
+            return step.call(node, call, CallOptions { trace, deadline, layout: Some(self.layout_for(sent, step)) });
         }
         let sender = step.sender();
         let respond = Box::new(move |applied: Result<Applied, ServeError>| {
@@ -210,6 +214,21 @@ impl Forwarder {
             respond,
         };
         super::submit(self.key.clone(), pending, step);
+    }
+
+    /// Returns the layout version under which an attempt is sent. Owners reject an outdated one, so it is the current
+    /// version unless the key's keyspace or owners have changed since the first attempt.
+    fn layout_for(&self, sent: &Sent, step: &Step<'_>) -> u64 {
+        let (key, view) = (&self.key, step.shared.view());
+        if view.version() == sent.view.version() {
+            return view.version();
+        }
+        let [before, now] = [&sent.view, &view].map(|view| Owners::at(view, &key.namespace, key.location.position));
+        let is_unchanged = before.read == now.read
+            && before.other == now.other
+            && sent.view.keyspace(&key.namespace) == view.keyspace(&key.namespace)
+            && sent.view.atomicity(&key.namespace) == view.atomicity(&key.namespace);
+        if is_unchanged { view.version() } else { sent.view.version() }
     }
 
     /// Responds to the operations, and starts the key's next batch.
