@@ -255,6 +255,9 @@ impl<'a> Inspection<'a> {
             Kind::TooManySiblings => self.plan.has(Feature::Carts) || self.plan.has(Feature::Locks),
             Kind::StorageUnhealthy if named.iter().all(|node| self.injector.has_lost_data(*node)) => true,
             Kind::StorageUnhealthy | Kind::DiskAlmostFull => has_recent(Layer::Disk) || has_recent(Layer::Memory),
+            Kind::RedisLosesData => {
+                self.recent.iter().any(|one| one.fault == Fault::EvictRecords && named.contains(&one.node))
+            }
             Kind::MemoryLow => has_recent(Layer::Memory),
             Kind::ClockSkew => self.recent.iter().any(|one| one.fault == Fault::ClockJump),
             Kind::MemberDown => named.iter().all(|node| {
