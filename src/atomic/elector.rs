@@ -39,8 +39,9 @@ const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const BATCH_ROUND_TRIPS: u32 = 2;
 /// The delay that retransmissions are assumed to add on a link that loses all packets, and in proportion on any other.
 const RETRANSMISSION_DELAY: Duration = Duration::from_secs(1);
-/// The delay that is added for a store that may be losing data, so that any other working owner is much faster.
-const LOSING_DATA_DELAY: Duration = Duration::from_secs(60);
+/// The delay that is added for a store that may be losing data or keeps returning errors, so that any other working owner
+/// is much faster.
+const UNRELIABLE_STORE_DELAY: Duration = Duration::from_secs(60);
 
 /// The way of a bundle to the sequencer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -468,8 +469,8 @@ impl Elector {
             && !coordinator.env.is_stopping();
         let Some(link_delay) = self.link_delay(&owners).filter(|_| is_usable) else { return Delay::UNUSABLE };
         let mut delay = coordinator.replica.store_latency() + link_delay;
-        if coordinator.replica.may_lose_data() {
-            delay += LOSING_DATA_DELAY;
+        if coordinator.replica.may_lose_data() || coordinator.replica.recurring_error().is_some() {
+            delay += UNRELIABLE_STORE_DELAY;
         }
         u32::try_from(millis(delay)).map_or(Delay::UNUSABLE, Delay)
     }
