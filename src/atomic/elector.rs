@@ -167,8 +167,9 @@ impl Elector {
             return;
         }
         let probes = async {
+            // The interval does not grow with the round trip, or a link that slows down would also delay its own detection.
+            let interval = probe_interval(&self.coordinator, route.hop);
             loop {
-                let interval = probe_interval(&self.coordinator, route.hop);
                 sleep(if is_long_poll { interval.max(LONG_POLL_PROBE_INTERVAL) } else { interval }).await;
                 // Few bundles take this long, so the future should not enlarge all of them.
                 Box::pin(self.check(route)).await;
@@ -200,6 +201,14 @@ impl Elector {
 
     /// Probes the first node of a route, and polls the owners if that node is silent or slow.
     async fn check(self: &Arc<Self>, route: Route) {
+        // A probe of a distant node would only delay the poll, which probes it too.
+        if self.link_quality(route.hop) == LinkQuality::Distant {
+            if !self.has_polled_recently().await {
+                self.poll().await;
+            }
+            return;
+        }
+
         let is_suspect = match self.probe(route.hop).await {
             Probed::Silent => true,
             Probed::Busy => false,
@@ -419,8 +428,17 @@ impl Elector {
         let has_timed_out = coordinator.peer(node).is_connected() && options.deadline <= Instant::now();
         let runs_long_batch = self.is_busy() && self.sequencer() == Some(node);
         let has_link_activity = coordinator.peer(node).activity() > activity;
-        if has_timed_out && (has_link_activity || runs_long_batch) {
+        if has_timed_out && runs_long_batch {
             return Probed::Busy;
+        }
+        if has_timed_out && has_link_activity {
+            // While the round trip grows, probes keep timing out before their responses arrive. It then stands in for them.
+            let peer = coordinator.peer(node);
+            let is_delayed = peer.is_distant(coordinator.timeouts.replica) && !peer.has_slow_link();
+            return match peer.rtt().filter(|_| is_delayed) {
+                Some(rtt) => Probed::Responded(to_delay(BATCH_ROUND_TRIPS * rtt)),
+                None => Probed::Busy,
+            };
         }
         coordinator.peers.mark_silent(node);
         Probed::Silent
@@ -472,7 +490,7 @@ impl Elector {
         if coordinator.replica.may_lose_data() || coordinator.replica.recurring_error().is_some() {
             delay += UNRELIABLE_STORE_DELAY;
         }
-        u32::try_from(millis(delay)).map_or(Delay::UNUSABLE, Delay)
+        to_delay(delay)
     }
 
     /// Returns the time that the links to the nearest majority of working owners add to a batch, if this node reaches one.
@@ -530,4 +548,8 @@ impl Elector {
             join_all(others.map(|owner| elector.query(owner, None, options))).await;
         });
     }
+}
+
+fn to_delay(duration: Duration) -> Delay {
+    u32::try_from(millis(duration)).map_or(Delay::UNUSABLE, Delay)
 }
