@@ -18,7 +18,7 @@ use dynamomini_coordinator::scope::{RequestScope, StageTimings};
 use dynamomini_membership::members::peers::{CallOptions, unexpected};
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::internal_key;
-use dynamomini_model::types::{ConflictPolicy, Consistency, Namespace, NodeId, NodeName, TraceId};
+use dynamomini_model::types::{Consistency, Namespace, NodeId, NodeName, TraceId};
 use dynamomini_placement::view::{Atomicity, ClusterView};
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::catalog::SiblingCount;
@@ -28,6 +28,7 @@ use dynamomini_wire::rpc::{Reply, Request, ScanCursor, ScanReply, ScanRequest};
 use futures_util::future::{BoxFuture, try_join_all};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::conflict_changes::keeps_siblings;
 use crate::core::Core;
 
 /// The time for which a request for a conversion counts siblings.
@@ -102,11 +103,6 @@ pub(crate) fn may_add_sibling(put: &ClientPut) -> bool {
 /// Returns the error for a request that can be repeated once a conversion has ended.
 pub(crate) fn in_progress(namespace: &Namespace) -> ServeError {
     ServeError::Unavailable(format!("namespace {namespace} is becoming atomic").into())
-}
-
-pub(crate) fn keeps_siblings(view: &ClusterView, namespace: &Namespace) -> bool {
-    view.atomicity(namespace) == Atomicity::Ordinary
-        && view.policy(namespace).is_some_and(|policy| policy.conflict == ConflictPolicy::Siblings)
 }
 
 fn reject(count: &SiblingCount, namespace: &Namespace) -> Result<(), ServeError> {

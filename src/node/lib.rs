@@ -16,6 +16,7 @@ mod catalog;
 mod client_gate;
 mod client_list;
 mod conflict_changes;
+mod conflict_job;
 mod conversion;
 mod core;
 mod examine;
@@ -255,7 +256,7 @@ fn start_jobs(core: &Arc<Core>, joining: Option<JoinRole>) {
     let checking_core = core.clone();
     let check_siblings = move |namespace| conversion::check_final(checking_core.clone(), namespace);
     dynamomini_ownership::start(&core.rebalancer, joining, Box::new(check_siblings));
-    core.env.job("convert", conflict_changes::run(core.clone()));
+    core.env.job("convert", conflict_job::run(core.clone()));
 }
 
 /// A running node.
