@@ -221,8 +221,8 @@ const KNOBS: [(Knob, &[u32]); 8] = [
 const KNOB_PERCENT: u32 = 35;
 /// The percentage of seeds that have hung disks in addition to their other faults.
 const HUNG_DISK_PERCENT: u32 = 15;
-/// The percentage of seeds with Redis storage that have failovers in addition to their other faults.
-const FAILOVER_PERCENT: u32 = 40;
+/// The percentages of seeds with Redis storage that have failovers and evictions in addition to their other faults.
+const SERVER_FAULTS: [(Fault, u32); 2] = [(Fault::FailOverServer, 40), (Fault::EvictRecords, 30)];
 
 /// The namespaces of the applications that do not use the default namespace.
 pub(super) const CARTS: &str = "carts";
@@ -306,8 +306,10 @@ impl Plan {
 
         if plan.has(Feature::RedisStorage) {
             plan.faults = plan.faults.iter().map(|fault| fault.on_server()).collect();
-            if selects(&Fault::FailOverServer, FAILOVER_PERCENT) {
-                plan.faults.insert(Fault::FailOverServer);
+            for (fault, percent) in SERVER_FAULTS {
+                if selects(&fault, percent) {
+                    plan.faults.insert(fault);
+                }
             }
         }
 
