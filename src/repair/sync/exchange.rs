@@ -31,7 +31,7 @@ use dynamomini_wire::blob::Blob;
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::rpc::{ReplicaWrite, Reply, Request};
 use dynamomini_wire::sync::{RecordsPage, RecordsRequest, RootVerdict, SumsRequest, TreeId, TreeRoot};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::packing::pack;
 use crate::sync::records::{LeafRange, walk};
@@ -39,6 +39,8 @@ use crate::{Repairer, limits};
 
 /// The timeout for a page of records. It allows for the peer scanning part of its store.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The interval at which a pending write checks whether the peer has reported that its storage is down.
+const STORAGE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The reason why an exchange did not complete.
 #[derive(Debug, thiserror::Error)]
@@ -374,7 +376,25 @@ impl Exchange<'_> {
         if writes.is_empty() {
             return Ok(0);
         }
-        match self.call_peer(Request::Apply(writes), PAGE_TIMEOUT).await? {
+
+        // A store whose disk hangs may still serve reads, but each write would take the whole timeout.
+        let storage_down = async {
+            while !self.repairer.is_storage_down(self.peer) {
+                sleep(STORAGE_CHECK_INTERVAL).await;
+            }
+        };
+        let count = writes.len();
+        let reply = tokio::select! {
+            biased;
+            () = storage_down => {
+                for _ in 0..count {
+                    failed.add(&"the peer's storage is down");
+                }
+                return Ok(0);
+            }
+            reply = self.call_peer(Request::Apply(writes), PAGE_TIMEOUT) => reply?,
+        };
+        match reply {
             Reply::Apply(outcomes) => Ok(failed.count_successes(outcomes)),
             other => Err(unexpected(other).into()),
         }
