@@ -13,7 +13,7 @@ use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::env::{pause, track};
 use dynamomini_handles::NodeHandles;
-use dynamomini_membership::members::peers::CallOptions;
+use dynamomini_membership::members::peers::{CallOptions, PeerError};
 use dynamomini_model::types::NodeId;
 use dynamomini_model::version::Ballot;
 use dynamomini_replica::acceptor::{CEILING_MARGIN, PendingRecovery, TreeSet};
@@ -22,7 +22,7 @@ use dynamomini_replica::read_gate::ReadScope;
 use dynamomini_wire::consensus::Fenced;
 use dynamomini_wire::sync::TreeId;
 use futures_util::future::join_all;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::recovery::RETRY_INTERVAL;
 use crate::recovery::pairs::{owned_trees, pairs};
@@ -173,8 +173,7 @@ struct FenceOutcome {
 
 /// Makes `nodes` reject all ballots up to `ballot`.
 async fn fence(base: &NodeHandles, nodes: &BTreeSet<NodeId>, ballot: Ballot) -> FenceOutcome {
-    let options = CallOptions::internal(limits::FENCE_TIMEOUT);
-    let replies = join_all(nodes.iter().map(|node| base.peers.fence(*node, ballot, options))).await;
+    let replies = join_all(nodes.iter().map(|node| fence_node(base, *node, ballot))).await;
     let mut outcome = FenceOutcome { fenced: Vec::new(), highest: Ballot::NONE, error: None };
     for (node, reply) in nodes.iter().zip(replies) {
         match reply {
@@ -186,4 +185,21 @@ async fn fence(base: &NodeHandles, nodes: &BTreeSet<NodeId>, ballot: Ballot) -> 
         }
     }
     outcome
+}
+
+/// Sends a fence to one node. The node must store it, so the call ends early if the node reports that its storage is down.
+async fn fence_node(base: &NodeHandles, node: NodeId, ballot: Ballot) -> Result<Fenced, PeerError> {
+    let storage_down = async {
+        loop {
+            sleep(RETRY_INTERVAL).await;
+            if base.is_storage_down(node) {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        reply = base.peers.fence(node, ballot, CallOptions::internal(limits::FENCE_TIMEOUT)) => reply,
+        () = storage_down => Err(PeerError { reason: "its storage is down".into(), maybe_executed: true }),
+    }
 }
