@@ -46,7 +46,11 @@ impl AtomicNamespaces {
         Ok(flushed)
     }
 
-    async fn find_flushed(self: &Arc<Self>, namespace: &Namespace, deadline: Instant) -> Result<Flushed, ServeError> {
+    pub(super) async fn find_flushed(
+        self: &Arc<Self>,
+        namespace: &Namespace,
+        deadline: Instant,
+    ) -> Result<Flushed, ServeError> {
         let output = self.submit(namespace, Transaction::Flush, deadline).await?;
         Ok(Flushed::new(if let Output::Number(number) = output { Some(number) } else { None }))
     }

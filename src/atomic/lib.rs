@@ -41,6 +41,7 @@ mod memory;
 mod native;
 mod notifications;
 mod parking;
+mod range;
 mod register;
 mod renewal;
 mod request;

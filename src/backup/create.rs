@@ -198,7 +198,7 @@ impl BackupJob {
             number: Some(number),
             parent: manifest.parent,
             resume: manifest.next.clone(),
-            diff: previous.map(Diff::new),
+            diff: previous.map(|previous| Diff::new(previous, manifest.metadata.clone())),
             has_read_keys: false,
             writer: BackupWriter::Files(Box::new(DirWriter::new(Backup::path_for(dir, number), manifest)?)),
         })

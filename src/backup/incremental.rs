@@ -12,6 +12,7 @@ use dynamomini_wire::backup::{BackupReply, BackupRequest, ReadRequest};
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::rpc::Fetched;
 
+use crate::manifest::BackupMetadata;
 use crate::reader::BackupReader;
 use crate::writer::BackupWriter;
 use crate::{Entry, KeyPosition, ResumePoint, waiting};
@@ -19,6 +20,8 @@ use crate::{Entry, KeyPosition, ResumePoint, waiting};
 /// The comparison of the cluster with the previous backups.
 pub(super) struct Diff {
     previous: BackupReader,
+    /// The metadata of the new backup.
+    metadata: BackupMetadata,
     /// Differences that have not been written yet, in key order.
     pending: Vec<Difference>,
 }
@@ -30,8 +33,8 @@ struct Difference {
 }
 
 impl Diff {
-    pub(super) fn new(previous: BackupReader) -> Self {
-        Self { previous, pending: Vec::new() }
+    pub(super) fn new(previous: BackupReader, metadata: BackupMetadata) -> Self {
+        Self { previous, metadata, pending: Vec::new() }
     }
 
     /// Skips the keys that an interrupted backup has already covered.
@@ -64,8 +67,7 @@ impl Diff {
         let name = fetcher.namespace.as_str();
         for (key, fetched) in items {
             let storage_key = record::namespaced_key(fetcher.namespace, &key);
-            let current_position =
-                KeyPosition::new(&self.previous.hash, self.previous.metadata.partitions, &storage_key);
+            let current_position = KeyPosition::new(&self.previous.hash, &self.metadata, &storage_key);
             let mut previous_digest = None;
             // Read the previous backups up to this key. The page lists the cluster's keys in order. An earlier key that
             // appears only in the previous backups therefore no longer exists in the cluster.

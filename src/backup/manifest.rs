@@ -86,6 +86,17 @@ impl BackupMetadata {
         self.lineages.iter().any(|lineage| lineages.contains(lineage))
     }
 
+    /// Returns whether a namespace had key groups, which determine the order of its keys.
+    pub fn has_groups(&self, namespace: &Namespace) -> bool {
+        self.keyspaces.get(namespace).is_some_and(Keyspace::has_groups)
+    }
+
+    /// Returns a namespace that has key groups in only one of two backups, because it was dropped and created again.
+    pub fn reordered_namespace(&self, other: &Self) -> Option<&Namespace> {
+        let mut shared = self.namespaces.iter().filter(|name| other.namespaces.contains(name));
+        shared.find(|name| self.has_groups(name) != other.has_groups(name))
+    }
+
     /// Returns whether two backups come from the same cluster, and therefore order and encode their records alike.
     pub fn is_same_cluster(&self, other: &Self) -> bool {
         self.shares_lineage(&other.lineages) && self.cluster == other.cluster && self.partitions == other.partitions

@@ -54,8 +54,12 @@ pub(super) fn plan(
     let mut previous = None;
     if let Some(parent) = candidates.find(|backup| manifest.can_build_on(&backup.manifest)) {
         let chain = directory.chain(parent);
+        let reordered =
+            chain.backups.iter().find_map(|earlier| manifest.metadata.reordered_namespace(&earlier.manifest.metadata));
         if let Some(gap) = chain.gap {
             tracing::warn!("{gap}; will create a full backup");
+        } else if let Some(namespace) = reordered {
+            tracing::warn!("namespace {namespace} was created again with other key groups; will create a full backup");
         } else if chain.backups.len() < limits::BACKUP_CHAIN_MAX {
             manifest.parent = Some(parent.number);
             previous = Some(BackupReader::from_chain(&chain.backups));

@@ -88,6 +88,7 @@ impl NewNamespace {
         new.settings.max_keys = quota.max_keys;
         new.settings.max_bytes = quota.max_bytes;
         new.settings.eviction = quota.is_cache().then_some(quota.eviction);
+        new.settings.groups = Some(metadata.has_groups(name));
         new.settings.atomic =
             Some(metadata.atomic.contains(name)).filter(|atomic| *atomic || view.is_atomic(&Namespace::default()));
         Ok(new)
@@ -164,6 +165,7 @@ fn flags(settings: &NamespaceSettings) -> Vec<String> {
         settings.max_keys.map(|keys| format!(" --max-keys {keys}")),
         settings.max_bytes.map(|bytes| format!(" --max-bytes {bytes}")),
         settings.atomic.map(|atomic| format!(" --atomic {atomic}")),
+        settings.groups.map(|groups| format!(" --groups {groups}")),
         settings.eviction.map(|policy| format!(" --eviction {policy}")),
     ];
     flags.into_iter().flatten().collect()

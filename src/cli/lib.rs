@@ -37,6 +37,7 @@ mod output;
 mod program;
 mod provision;
 mod put;
+mod range;
 mod rates;
 mod redraw;
 mod repair;
@@ -124,6 +125,8 @@ enum Command {
     /// List keys.
     #[command(visible_alias = "ls")]
     Scan(scan::Args),
+    /// List the keys of a range in order, page by page.
+    Range(range::Args),
     /// Watch a key prefix, and print each change as it happens.
     Watch(watch::Args),
     /// Write a key without overwriting concurrent writes. The write can also be conditional. For a plain overwrite, use
@@ -233,6 +236,7 @@ impl Cli {
             Command::Get(args) => args.run(&context),
             Command::Delete(args) => args.run(&context),
             Command::Scan(args) => args.run(&context),
+            Command::Range(args) => args.run(&context),
             Command::Watch(args) => args.run(&context),
             Command::Put(args) => args.run(&context),
             Command::Status(args) => args.run(&context),

@@ -61,7 +61,7 @@ enum Command {
         connect: Connect,
     },
     /// Create an empty namespace. Any setting that you omit is copied from the default namespace, except for
-    /// the quota and the eviction policy.
+    /// the quota, the eviction policy and key groups.
     Create(CreateArgs),
     /// Change the settings of a namespace. Any setting that you omit stays unchanged.
     Set(SetArgs),
@@ -83,6 +83,10 @@ struct CreateArgs {
     /// and still running, the writes that they acknowledge are deleted.
     #[arg(long)]
     force: bool,
+    /// Whether keys with the same hash tag, as in order:{ann}:0042, have the same owners, which makes their ranges
+    /// cheap. This cannot be changed later. The default is true, except for the namespaces of Redis databases.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    groups: Option<bool>,
     #[command(flatten)]
     flags: SettingFlags,
 }
@@ -244,9 +248,10 @@ async fn list(context: &Context, client: &Client) -> anyhow::Result<()> {
 
 impl CreateArgs {
     fn run(self, context: &Context) -> anyhow::Result<()> {
-        let Self { name, like, if_not_exists, force, flags } = self;
+        let Self { name, like, if_not_exists, force, groups, flags } = self;
         let mut settings = flags.settings()?;
         settings.force = force;
+        settings.groups = groups;
         let change =
             CatalogChange::CreateNamespace { namespace: name.clone(), like, n: flags.n, settings: settings.clone() };
         run_with_consensus_timeout(context, flags.connect, async |client| {
@@ -499,12 +504,13 @@ fn object(info: &NamespaceInfo) -> Value {
         "bytes_per_second": info.rate_limit.bytes, "previous_n": info.copies.is_changing().then_some(info.copies.now),
         "source": source(info), "site_copies": info.site_copies, "max_keys": info.quota.max_keys,
         "max_bytes": info.quota.max_bytes, "eviction": info.quota.eviction, "keys": info.usage.map(|usage| usage.keys),
-        "bytes": info.usage.map(|usage| usage.bytes), "atomic": info.is_atomic,
+        "bytes": info.usage.map(|usage| usage.bytes), "atomic": info.is_atomic, "groups": info.has_groups(),
     })
 }
 
 fn text(namespaces: &[NamespaceInfo]) -> String {
-    let mut rows = vec![row(["NAMESPACE", "N", "R", "W", "CONFLICT", "SLOPPY", "TTL", "RATE LIMIT", "SOURCE"])];
+    let mut rows =
+        vec![row(["NAMESPACE", "N", "R", "W", "CONFLICT", "SLOPPY", "GROUPS", "TTL", "RATE LIMIT", "SOURCE"])];
     rows.extend(namespaces.iter().map(|info| {
         let NamespacePolicy { r, w, conflict, ttl, sloppy, .. } = &info.policy;
         let ttl = ttl.map_or_else(|| "never".to_owned(), quantity::span);
@@ -520,6 +526,7 @@ fn text(namespaces: &[NamespaceInfo]) -> String {
             &w.to_string(),
             &if info.is_atomic { "none (atomic)".to_owned() } else { conflict.to_string() },
             if *sloppy { "yes" } else { "no" },
+            if info.has_groups() { "yes" } else { "no" },
             &ttl,
             rates.as_deref().unwrap_or("none"),
             source(info),

@@ -15,8 +15,8 @@ pub(crate) const FLUSH_BYTES: usize = 64 * 1024;
 /// Arguments of `scan`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Keys are listed partition by partition, and are sorted only within each partition. A scan is not a \
-snapshot: writes made during the scan may or may not appear.
+    after_help = "Keys are listed partition by partition, and are sorted only within each partition; `range` sorts them. \
+A scan is not a snapshot: writes made during the scan may or may not appear.
 
 Each key is printed on one line, with unprintable bytes escaped (\\t \\n \\\\ \\u{7f} \\xff). With --values, each line \
 is KEY<TAB>VALUE, and a key with several concurrent values (siblings) gets one line per value. With --json, each line \

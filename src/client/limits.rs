@@ -27,6 +27,8 @@ pub const UPDATED_KEYS_MAX: usize = 16 * 1024;
 pub const SESSION_KEYS_MAX: usize = 64 * 1024;
 /// Number of keys in a session token. It holds the most recently used ones.
 pub const SESSION_TOKEN_KEYS_MAX: usize = 64;
+/// Maximum length of the cursor of a range. It holds one key in Base64.
+pub(crate) const CURSOR_MAX: usize = 2 * KEY_MAX;
 /// Maximum length of a session token. Only the longest keys with the largest contexts come near it.
 pub(crate) const SESSION_TOKEN_MAX: usize = 4 * 1024 * 1024;
 

@@ -11,7 +11,7 @@ use crate::ClientError;
 pub(crate) enum OperationKind {
     Read,
     Write,
-    /// A scan page or a cluster metadata request.
+    /// A page of a scan or a range, or a cluster metadata request.
     Other,
 }
 
@@ -100,7 +100,7 @@ pub struct ClientMetrics {
     pub reads: OperationMetrics,
     /// Puts and deletes.
     pub writes: OperationMetrics,
-    /// Scan pages and cluster metadata requests.
+    /// Pages of scans and ranges, and cluster metadata requests.
     pub others: OperationMetrics,
     /// Requests sent to nodes, including hedges, failovers and retries.
     pub attempts: u64,

@@ -10,11 +10,10 @@ use dynamomini_common::env::Env;
 use dynamomini_common::meter::micros;
 use dynamomini_model::types::{Namespace, NodeName};
 use dynamomini_placement::view::ClusterView;
-use dynamomini_transport::identity::KeyHash;
 use dynamomini_transport::link::{Link, LinkSettings};
 use dynamomini_transport::pool::Pool;
 use dynamomini_transport::{Endpoint, Expect};
-use dynamomini_wire::rpc::{ClusterInfo, GetRequest, Request, Traced};
+use dynamomini_wire::rpc::{ClientCatalog, ClusterInfo, GetRequest, Request, Traced};
 use parking_lot::{Mutex, RwLock};
 use rand::{Rng, RngExt};
 use tokio::sync::Notify;
@@ -132,7 +131,7 @@ impl Routes {
     pub(crate) async fn install_view(
         &self,
         info: ClusterInfo,
-        revoked_nodes: Vec<KeyHash>,
+        ClientCatalog { revoked_nodes, grouped }: ClientCatalog,
     ) -> Result<Arc<ClusterView>, ClientError> {
         // Computing the rings of a large cluster takes milliseconds, so do it on a blocking thread.
         let current = self.table().map(|table| table.view.clone());
@@ -140,7 +139,7 @@ impl Routes {
             Some(current) => current.becoming(info),
             None => ClusterView::new(info),
         };
-        let view = self.scope.blocking(compute).await.ok_or(ClientError::Closed)??;
+        let view = self.scope.blocking(compute).await.ok_or(ClientError::Closed)??.with_groups(grouped);
 
         let previous = self.table();
         let is_outdated = previous.as_ref().is_some_and(|previous| previous.view.version() > view.version());

@@ -4,6 +4,7 @@ mod codec;
 mod error;
 mod incr;
 mod queue;
+mod range;
 mod stream;
 mod update;
 

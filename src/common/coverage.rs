@@ -173,6 +173,10 @@ branches! {
     AtomicStagedRecordMissing,
     /// The last records of a `FLUSHDB` were deleted in the background.
     FlushCompleted,
+    /// A page of a range included changes that were only in the register.
+    RangeReadFromRegister,
+    /// The owners had different registers, so a page of a range waited for the sequencer.
+    RangeReadAfterFlush,
 
     // Anti-entropy, recovery and garbage collection
     /// An exchange found its partition reserved by another exchange.

@@ -418,7 +418,7 @@ impl WatchPoll<'_> {
             }
             let mut found = get::to_get_result(
                 policy.conflict,
-                coordinator.locator.hash().position_in(self.keyspace.namespace(), &key),
+                coordinator.locator.hash().position_in(self.keyspace.as_str(), &key),
                 &state?,
                 coordinator.env.expiry_ms(),
             );

@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::scan::{IsComplete, Scan, Selection};
 use crate::scope::RequestScope;
-use crate::{Coordinator, keyspace, limits, policy, quorum, ring, scan};
+use crate::{Coordinator, keyspace, limits, pages, policy, quorum, ring, scan};
 
 /// Counts the keys that are live at `wall_ms`. The count is partial if it takes more than half of the time until the
 /// deadline, or if it has found `exact_up_to` keys and would have to scan further partitions.
@@ -79,7 +79,7 @@ pub fn count<'a>(
             coverage::reached(Branch::PartitionListed);
             let size = |keys: u64| usize::try_from(keys).unwrap_or(usize::MAX);
             let concurrency = scan::read_ahead(size(exact_up_to - count.keys), size(count.keys), count.counted);
-            let (step, later) = rest.split_at(concurrency.min(scan::CONCURRENCY).min(rest.len()));
+            let (step, later) = rest.split_at(concurrency.min(pages::CONCURRENCY).min(rest.len()));
             let mut listings = Vec::with_capacity(step.len());
             for partition in step {
                 listings.push(scan.count_partition(*partition, conflict));
@@ -202,7 +202,7 @@ pub fn partition_counts<'a>(
 
         partitions.iter().try_for_each(check_readable)?;
         let was_current: Vec<bool> = partitions.iter().map(is_current).collect();
-        let soft_deadline = Some(scan::replica_soft_deadline(deadline));
+        let soft_deadline = Some(pages::replica_soft_deadline(deadline));
         let totals = base.replica.count_keys(keyspace, partitions, *wall_ms, soft_deadline).await;
         let totals = totals.map_err(|error| storage_error(&error))?;
 

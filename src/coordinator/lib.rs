@@ -40,12 +40,14 @@ mod local;
 mod machine;
 mod outbox;
 mod overwrite;
+mod pages;
 pub mod pass_on;
 mod peer_read;
 pub mod publisher;
 pub mod put;
 pub mod put_context;
 pub mod quorum;
+pub mod range;
 mod read;
 pub mod read_level;
 pub mod record_memory;
@@ -77,10 +79,11 @@ use dynamomini_replica::read_gate::ReadScope;
 use dynamomini_wire::error::{ErrorCode, QuorumError, Reason, ServeError, Verb};
 pub use expiry::delete_unchanged;
 pub use get::get;
+pub use pages::{first_pages, live_page, page, range_page};
 pub use pass_on::pass_on;
 pub use put::put;
 pub use put_context::ClientPut;
-pub use scan::{key_pages, live_page, page, scan};
+pub use scan::scan;
 pub use shared::ReplicaTimeouts;
 
 use crate::quorum::{ReplicaFailure, Tally};
@@ -247,7 +250,7 @@ pub fn is_hopeless(
         ServeError::Quorum(quorum) => quorum.nodes_with(ErrorCode::RecoveryDelayed).map(ClusterHash::node_id).collect(),
         _ => Vec::new(),
     };
-    let owners = Owners::at(&view, namespace, base.locator.hash().position(namespace, key));
+    let owners = Owners::at(&view, namespace, view.place(namespace, key).0);
     // An owner that is catching up still stores the writes that bypass consensus.
     let needs_votes = needs_consensus || verb == Verb::Read || !needed[0].is_local() && needed[0].size() > policy.n / 2;
     let counts = |node: &NodeId| {

@@ -6,8 +6,6 @@ pub use dynamomini_replica::limits::*;
 
 // Scans.
 
-/// Number of deleted or expired records that a replica skips before it ends its part of a scan page early.
-pub const SCAN_REPLICA_SKIPPED_MAX: usize = 4 * 1024;
 /// Number of deleted or expired records that a coordinator skips before it ends a scan page early.
 pub const SCAN_SKIPPED_MAX: usize = 16 * 1024;
 

@@ -11,14 +11,13 @@
 //! A `put` that fallback nodes have acknowledged can stay on a single owner while one of them is down. A scan then
 //! [reads every owner](needs_all_owners) that responds.
 //!
-//! A record's header has all that a merge needs, so a scan of keys reads and sends only headers. Such pages are often
-//! tiny, so one message requests those of many partitions.
+//! A record's header has all that a merge needs, so a scan of keys reads and sends only headers. The page of a
+//! partition is often tiny or empty, so one message requests those of many partitions.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini_common::knobs::Knob;
@@ -26,7 +25,7 @@ use dynamomini_handles::NodeHandles;
 use dynamomini_membership::members::peers::{CallOptions, PeerError, unexpected};
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::record;
-use dynamomini_model::record::{Outline, RecordError};
+use dynamomini_model::record::RecordError;
 use dynamomini_model::types::{Bucket, ConflictPolicy, Namespace, NodeId, PartitionId};
 use dynamomini_model::version::Siblings;
 use dynamomini_placement::quorum::Quorum;
@@ -35,13 +34,12 @@ use dynamomini_placement::view::{Atomicity, ClusterView};
 use dynamomini_replica::fetch::FetchOptions;
 use dynamomini_replica::locator::key_ref;
 use dynamomini_replica::read_gate::ReadScope;
-use dynamomini_replica::stats::StorageCall;
-use dynamomini_replica::{check_keyspace, storage_error};
-use dynamomini_storage::{ScanFilter, ScanKeys, ScanPage, StorageKey, StoreError};
+use dynamomini_replica::storage_error;
+use dynamomini_storage::StorageKey;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::error::{ServeError, Verb};
 use dynamomini_wire::rpc::{
-    Fetched, KeyPagesRequest, LivePage, LivePageRequest, PageRequest, Reply, Request, ScanCursor, ScanReply,
+    Fetched, KeyRead, LivePage, LivePageRequest, PageRequest, PagesRequest, Reply, Request, ScanCursor, ScanReply,
     ScanRequest,
 };
 use futures_util::future::{BoxFuture, join_all, try_join_all};
@@ -50,24 +48,17 @@ use smallvec::SmallVec;
 use tokio::time::{Instant, timeout_at};
 
 use crate::gather::Gather;
+use crate::pages::{CONCURRENCY, first_pages, live_page, page};
 use crate::quorum::{GatherQuorum, ReplicaFailure};
 use crate::scope::RequestScope;
 use crate::{Coordinator, get, keyspace, limits, policy, quorum, quorum_error, ring, settle};
 
-/// The maximum number of buckets that are read concurrently.
-pub(crate) const CONCURRENCY: usize = 16;
-/// The maximum number of buckets whose keys are requested together.
-const KEY_BUCKETS_MAX: usize = 256;
+/// The maximum number of buckets that are requested together.
+const PREFETCHED_BUCKETS_MAX: usize = 256;
 /// The number of omitted records that are fetched from a replica in one request.
 const FETCH_KEYS: usize = 16;
 /// The number of keys of one partition that are settled concurrently.
 const SETTLE_KEYS: usize = 8;
-/// The number of dead records that the engine skips in its index for about the cost of returning one. They count as one
-/// record towards the limits of a page.
-const INDEX_SKIPS_PER_RECORD: usize = 16;
-/// The time after which a replica ends its page early. The size of a page of keys does not bound the time to read it,
-/// because an engine reads the whole record if it lacks the header.
-const REPLICA_PAGE_TIME: Duration = Duration::from_millis(100);
 
 /// Checks whether the local replica is known to have everything that a quorum would return for a partition.
 pub type IsComplete<'a> = &'a (dyn Fn(PartitionId) -> bool + Sync);
@@ -117,18 +108,7 @@ pub fn scan<'a>(
             scope,
         };
 
-        let to_item = |_: &Bytes, key: &Bytes, state: &Siblings| {
-            let position = coordinator.locator.hash().position(&namespace, key);
-            let mut found = get::to_get_result(policy.conflict, position, state, wall_ms);
-            if keys_only {
-                // The read that has settled a key returns small values.
-                for sibling in &mut found.siblings {
-                    sibling.value = Blob::default();
-                }
-            }
-            let size = found.siblings.iter().map(|sibling| sibling.value.len()).sum();
-            (!found.siblings.is_empty()).then_some((found, size))
-        };
+        let to_item = |_: &Bytes, key: &Bytes, state: &Siblings| scan.to_item(policy.conflict, key, state);
         let (items, next) = scan.read(cursor, page_end, to_item).await?;
         Ok(ScanReply { items, next })
     })
@@ -151,12 +131,6 @@ pub(crate) fn needs_all_owners(base: &NodeHandles, view: &ClusterView, namespace
 pub(crate) fn read_ahead(wanted: usize, found: usize, buckets_read: u32) -> usize {
     let buckets_read = usize::try_from(buckets_read).unwrap_or(usize::MAX);
     wanted.saturating_mul(buckets_read).div_ceil(found.max(1)).max(1)
-}
-
-/// Returns the time after which a replica ends its part of a listing early.
-pub(crate) fn replica_soft_deadline(deadline: Instant) -> Instant {
-    let now = Instant::now();
-    now + REPLICA_PAGE_TIME.min(deadline.saturating_duration_since(now) / 4)
 }
 
 /// The records that a scan returns.
@@ -191,15 +165,15 @@ pub struct Scan<'a> {
 
 /// The merged pages of a partition or a bucket.
 #[derive(Default)]
-struct Page {
-    /// The records in the order of their namespaced keys.
-    records: Vec<(Bytes, Siblings)>,
+pub(crate) struct Page {
+    /// The records with their namespaced keys, in the order in which they are read.
+    pub(crate) records: Vec<(Bytes, Siblings)>,
     /// The last key that was examined, or `None` if the page reached the end of its range.
-    resume: Option<Bytes>,
+    pub(crate) resume: Option<Bytes>,
     /// See [`LivePage::skipped`].
-    skipped: usize,
+    pub(crate) skipped: usize,
     /// The indexes of the records whose proposal fewer than R replicas hold, in ascending order.
-    unsettled: Vec<usize>,
+    pub(crate) unsettled: Vec<usize>,
 }
 
 /// The merged records of one key.
@@ -257,8 +231,10 @@ impl Scan<'_> {
         page_end: PageEnd,
         to_item: impl Fn(&Bytes, &Bytes, &Siblings) -> Option<(T, usize)>,
     ) -> Result<(Vec<(Blob, T)>, Option<ScanCursor>), ServeError> {
-        let ScanCursor { bucket: start, mut after } = from.unwrap_or(ScanCursor { bucket: Bucket(0), after: None });
-        let buckets = self.coordinator.locator.buckets().count();
+        let Range { start: first, end: buckets } = self.buckets();
+        let from = from.filter(|cursor| cursor.bucket.0 >= first);
+        let ScanCursor { bucket: start, mut after } = from.unwrap_or(ScanCursor { bucket: Bucket(first), after: None });
+        let prefetches = matches!(self.selection, Selection::Keys | Selection::Values);
         let started = Instant::now();
         let soft_deadline = started + self.scope.deadline.saturating_duration_since(started) / 2;
 
@@ -276,7 +252,7 @@ impl Scan<'_> {
 
         while next_bucket < buckets {
             let mut prefetched = Vec::new();
-            if self.selection == Selection::Keys && width > 1 {
+            if prefetches && width > 1 {
                 let end = buckets.min(next_bucket.saturating_add(u32::try_from(width).unwrap_or(u32::MAX)));
                 prefetched = Box::pin(self.prefetch(next_bucket..end, self.limit - items.len(), &mut failed)).await;
                 width = (prefetched.len() / partitions_per_bucket).max(1);
@@ -319,7 +295,7 @@ impl Scan<'_> {
             let until_key_limit = read_ahead(self.limit - items.len(), items.len(), whole_buckets);
             let until_byte_limit =
                 read_ahead(Knob::ListingSize.size(limits::SCAN_PAGE_BYTES) - bytes, bytes, whole_buckets);
-            let width_max = if self.selection == Selection::Keys { KEY_BUCKETS_MAX } else { CONCURRENCY };
+            let width_max = if prefetches { PREFETCHED_BUCKETS_MAX } else { CONCURRENCY };
             width = until_key_limit.min(until_byte_limit).min(width_max);
             if skipped > 0 {
                 // A page ends after a fixed number of dead records. Estimate the bucket in which that limit will be
@@ -332,11 +308,43 @@ impl Scan<'_> {
         Ok((items, None))
     }
 
+    /// Returns the values of a user's key as a client sees them, with their size. Returns `None` if there are none.
+    pub(crate) fn to_item(&self, conflict: ConflictPolicy, key: &[u8], state: &Siblings) -> Option<(KeyRead, usize)> {
+        let position = self.coordinator.locator.hash().position_in(self.keyspace.as_str(), key);
+        let mut found = get::to_get_result(conflict, position, state, self.wall_ms);
+        if self.selection == Selection::Keys {
+            // The read that has settled a key returns small values.
+            for sibling in &mut found.siblings {
+                sibling.value = Blob::default();
+            }
+        }
+        let size = found.siblings.iter().map(|sibling| sibling.value.len()).sum();
+        (!found.siblings.is_empty()).then_some((found, size))
+    }
+
+    /// Returns the buckets that can hold keys with the prefix.
+    fn buckets(&self) -> Range<u32> {
+        let locator = &self.coordinator.locator;
+        match self.group_position() {
+            Some(position) => {
+                let Bucket(bucket) = locator.buckets().bucket_of(position);
+                bucket..bucket + 1
+            }
+            None => 0..locator.buckets().count(),
+        }
+    }
+
+    /// Returns a position in the partition of the group to which all keys with the prefix belong, if there is one.
+    pub(crate) fn group_position(&self) -> Option<u64> {
+        record::group_of(&self.prefix)?;
+        record::position(self.coordinator.locator.hash(), &self.prefix)
+    }
+
     fn partitions_of(&self, bucket: Bucket) -> impl Iterator<Item = PartitionId> + use<> {
         self.ring.partitions().within(bucket, self.coordinator.locator.buckets())
     }
 
-    /// Requests the keys of whole buckets, with one message for each replica. Returns the pages of each partition in order,
+    /// Requests the pages of whole buckets, with one message for each replica. Returns the pages of each partition in order,
     /// up to the first partition before which a replica has stopped. Adds the replicas that fail to `failed`.
     async fn prefetch(&self, buckets: Range<u32>, limit: usize, failed: &mut Vec<NodeId>) -> Vec<ReplicaPages> {
         let mut quorums = Vec::with_capacity(buckets.len());
@@ -352,7 +360,7 @@ impl Scan<'_> {
 
         let mut requests = Vec::with_capacity(wanted.len());
         for (node, partitions) in &mut wanted {
-            requests.push(self.request_key_pages(*node, std::mem::take(partitions), limit));
+            requests.push(self.request_first_pages(*node, std::mem::take(partitions), limit));
         }
         let results = join_all(requests).await;
 
@@ -422,7 +430,7 @@ impl Scan<'_> {
     }
 
     /// Checks whether some of a partition's owners form a quorum.
-    fn is_quorum(&self, owners: &[NodeId], nodes: &[NodeId]) -> bool {
+    pub(crate) fn is_quorum(&self, owners: &[NodeId], nodes: &[NodeId]) -> bool {
         nodes.len() >= usize::from(self.needed.size()) && self.needed.is_met(owners, |owner| nodes.contains(owner))
     }
 
@@ -445,8 +453,23 @@ impl Scan<'_> {
         chosen
     }
 
+    /// Returns the quorum that decides which owners are asked. It exceeds the needed one with [`Self::asks_all_owners`], but
+    /// a failure of the additional owners does not fail the read.
+    pub(crate) fn wanted_quorum(&self, partition: PartitionId, failed: &[NodeId]) -> Quorum {
+        if !self.asks_all_owners {
+            return self.needed;
+        }
+        let available = self.preferred_quorum(partition, failed).len();
+        Quorum::any(u8::try_from(available).unwrap_or(u8::MAX).max(self.needed.size()))
+    }
+
     /// Returns the owners of a partition that have not returned a page, best first. The `failed` ones come last.
-    fn untried_owners(&self, partition: PartitionId, pages: &[(NodeId, LivePage)], failed: &[NodeId]) -> Vec<NodeId> {
+    pub(crate) fn untried_owners(
+        &self,
+        partition: PartitionId,
+        pages: &[(NodeId, LivePage)],
+        failed: &[NodeId],
+    ) -> Vec<NodeId> {
         let owners = self.needed.eligible(self.ring.preference_list(partition));
         let (up, down) = self.coordinator.rank_replicas(owners, ReadScope::Range(partition, &self.prefix));
         let ranked = up.into_iter().map(|(_, node)| node).chain(down);
@@ -479,13 +502,7 @@ impl Scan<'_> {
         let owners = self.ring.preference_list(partition);
         let known = pages.iter().map(|(node, _)| *node);
         let untried = self.untried_owners(partition, &pages, failed);
-        // A failure of the additional owners does not fail the scan, so they count only in the choice of whom to ask.
-        let mut wanted = self.needed;
-        if self.asks_all_owners {
-            let available = self.preferred_quorum(partition, failed).len();
-            wanted = Quorum::any(u8::try_from(available).unwrap_or(u8::MAX).max(self.needed.size()));
-        }
-        let quorum = GatherQuorum::new([wanted; 2], [owners, &[]], known, untried);
+        let quorum = GatherQuorum::new([self.wanted_quorum(partition, failed); 2], [owners, &[]], known, untried);
         let call = |node: NodeId| self.request_page(node, partition, after.clone()).boxed();
         let mut gather = Gather::new(quorum, coordinator.timeouts.hedge, call);
         let mut unanswered = Vec::new();
@@ -510,7 +527,7 @@ impl Scan<'_> {
             if self.is_quorum(owners, &responders) {
                 let failure = match self.merge_replicas(bucket, &pages).await {
                     Ok(page) if page.unsettled.is_empty() => return Ok(page),
-                    Ok(page) => return self.settle_page(bucket, page).boxed().await,
+                    Ok(page) => return self.settle_page(page).boxed().await,
                     Err(failure) => failure,
                 };
                 pages.retain(|(node, _)| *node != failure.node);
@@ -542,7 +559,11 @@ impl Scan<'_> {
 
     /// Merges the pages of a quorum, as far as all of them are complete. If a replica has omitted dead records and its page
     /// lacks a key that another replica returned, the record for that key is fetched from it.
-    async fn merge_replicas(&self, bucket: Bucket, pages: &[(NodeId, LivePage)]) -> Result<Page, ReplicaFailure> {
+    pub(crate) async fn merge_replicas(
+        &self,
+        bucket: Bucket,
+        pages: &[(NodeId, LivePage)],
+    ) -> Result<Page, ReplicaFailure> {
         let Some(((first_node, first), others)) = pages.split_first() else { return Ok(Page::default()) };
         let last = pages.iter().filter_map(|(_, page)| page.resume.as_ref()).min();
         let skipped = pages.iter().map(|(_, page)| page.skipped as usize).max().unwrap_or(0);
@@ -591,12 +612,12 @@ impl Scan<'_> {
     }
 
     /// Replaces the unsettled records of a page with the chosen states of their keys, unless the scan has a weaker level.
-    async fn settle_page(&self, bucket: Bucket, mut page: Page) -> Result<Page, ServeError> {
+    pub(crate) async fn settle_page(&self, mut page: Page) -> Result<Page, ServeError> {
         let coordinator: &Coordinator = self.coordinator;
         let view = coordinator.view();
         let mut keys = Vec::new();
         for index in std::mem::take(&mut page.unsettled) {
-            let key = StorageKey { bucket, key: page.records[index].0.clone() };
+            let Some(key) = coordinator.locator.storage_key(page.records[index].0.clone()) else { continue };
             if let Some(level) = settle::level(coordinator, &view, &key, self.needed) {
                 keys.push((index, key, level));
             }
@@ -690,7 +711,7 @@ impl Scan<'_> {
         }
     }
 
-    async fn request_key_pages(
+    async fn request_first_pages(
         &self,
         node: NodeId,
         partitions: Vec<PartitionId>,
@@ -698,12 +719,14 @@ impl Scan<'_> {
     ) -> Result<Vec<LivePage>, PeerError> {
         let coordinator = self.coordinator;
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
-        let request = KeyPagesRequest { partitions, prefix: Blob(self.prefix.clone()), limit, wall_ms: self.wall_ms };
+        let prefix = Blob(self.prefix.clone());
+        let with_values = self.selection == Selection::Values;
+        let request = PagesRequest { partitions, prefix, limit, wall_ms: self.wall_ms, with_values };
         if node == coordinator.id {
-            return Ok(key_pages(coordinator, request, self.scope.deadline).await?);
+            return Ok(first_pages(coordinator, request, self.scope.deadline).await?);
         }
-        match coordinator.peers.request(node, Request::FetchKeyPages(request), self.options()).await? {
-            Reply::KeyPages(pages) => Ok(pages),
+        match self.request_from_peer(node, Request::FetchPages(request)).await? {
+            Reply::Pages(pages) => Ok(pages),
             other => Err(unexpected(other)),
         }
     }
@@ -725,7 +748,7 @@ impl Scan<'_> {
     }
 
     /// Requests a page from a peer. On a slow link, a page may outlast the replica timeout, but not the scan's deadline.
-    async fn request_from_peer(&self, node: NodeId, request: Request) -> Result<Reply, PeerError> {
+    pub(crate) async fn request_from_peer(&self, node: NodeId, request: Request) -> Result<Reply, PeerError> {
         let response = self.coordinator.peers.request(node, request, self.options());
         let timed_out =
             |_| PeerError { reason: "did not send its page before the deadline".into(), maybe_executed: true };
@@ -746,201 +769,6 @@ impl Scan<'_> {
         let reason = |error: RecordError| format!("has an unreadable record: {error}").into();
         state.map_err(|error| ReplicaFailure { node, reason: reason(error), maybe_applied: false })
     }
-}
-
-/// Returns the first page of keys of each partition, until they add up to the limits of one page. Stops before a partition
-/// that cannot be read, and fails if that is the first one.
-pub fn key_pages(
-    base: &NodeHandles,
-    request: KeyPagesRequest,
-    deadline: Instant,
-) -> BoxFuture<'_, Result<Vec<LivePage>, ServeError>> {
-    Box::pin(async move {
-        let KeyPagesRequest { partitions, prefix, limit, wall_ms } = request;
-        let soft_deadline = replica_soft_deadline(deadline);
-        let read = |partition: PartitionId| {
-            let page = PageRequest { partition, prefix: prefix.clone(), after: None, limit };
-            async move {
-                base.locator.check_partition(partition)?;
-                let request = LivePageRequest { page, wall_ms, with_deletes: false, keys_only: true };
-                live_page(base, &request, deadline).await
-            }
-            .boxed()
-        };
-        let mut reads = stream::iter(partitions).map(read).buffered(CONCURRENCY);
-
-        let mut pages = Vec::new();
-        let mut keys = 0;
-        let mut bytes = 0;
-        let mut skipped = 0;
-        while let Some(page) = reads.next().await {
-            let page = match page {
-                Ok(page) => page,
-                Err(error) if pages.is_empty() => return Err(error),
-                // The next request starts with this partition, and reports the error.
-                Err(_) => break,
-            };
-            keys += page.items.len();
-            bytes += page.items.iter().map(|(key, header)| key.len() + header.len()).sum::<usize>();
-            skipped += page.skipped as usize;
-            let is_full = page.resume.is_some()
-                || keys >= limits::SCAN_PAGE_MAX.min(limit as usize)
-                || bytes >= Knob::ListingSize.size(limits::SCAN_PAGE_BYTES)
-                || skipped >= limits::SCAN_SKIPPED_MAX;
-            pages.push(page);
-            if is_full || pages.len() == limits::PARTITIONS_MAX as usize || Instant::now() >= soft_deadline {
-                break;
-            }
-        }
-        Ok(pages)
-    })
-}
-
-/// Stored keys with their encoded records.
-type StoredRecords = Vec<(Bytes, Bytes)>;
-
-/// Returns a page of this node's replica, including dead records. Snapshots request such pages.
-/// Fails if any record cannot be read.
-pub fn page<'a>(
-    base: &'a NodeHandles,
-    request: &'a PageRequest,
-    deadline: Instant,
-) -> BoxFuture<'a, Result<(StoredRecords, bool), ServeError>> {
-    Box::pin(async move {
-        check_keyspace(&base.views.catalog(), &request.prefix)?;
-        let scope = ReadScope::Range(request.partition, &request.prefix.0);
-        let epoch = base.replica.wait_until_readable(scope, deadline).await?;
-        base.replica.check_range(request.partition, &request.prefix.0)?;
-        let after = request.after.as_ref().map(|after| &after[..]);
-        let size = (page_limit(request), Knob::ListingSize.size(limits::SCAN_PAGE_BYTES));
-        let keys = ScanKeys::new(&request.prefix, after);
-        let _memory = base.replica.reserve_for_scan(request.partition, keys, size, deadline).await?;
-        let read = base.replica.scan(request.partition, &request.prefix, after, size);
-        let page = read_page(base, request.partition, read).await?;
-
-        for (key, record) in &page.items {
-            base.replica.verify(key, record)?;
-        }
-        base.replica.check_range(request.partition, &request.prefix.0)?;
-        base.replica.check_still_readable(scope, epoch)?;
-        Ok((page.items, page.more))
-    })
-}
-
-/// Returns a page of this node's replica without its dead records. Fails if any record cannot be read. For a page of
-/// keys, a record counts as readable if its header is.
-pub fn live_page<'a>(
-    base: &'a NodeHandles,
-    request: &'a LivePageRequest,
-    deadline: Instant,
-) -> BoxFuture<'a, Result<LivePage, ServeError>> {
-    Box::pin(async move {
-        let LivePageRequest { page: range, wall_ms, with_deletes, keys_only } = request;
-        check_keyspace(&base.views.catalog(), &range.prefix)?;
-        let scope = ReadScope::Range(range.partition, &range.prefix.0);
-        let epoch = base.replica.wait_until_readable(scope, deadline).await?;
-        base.replica.check_range(range.partition, &range.prefix.0)?;
-        let limit = page_limit(range);
-        let bytes_max = Knob::ListingSize.size(limits::SCAN_PAGE_BYTES);
-        let soft_deadline = replica_soft_deadline(deadline);
-
-        let filter = if *keys_only && !*with_deletes {
-            ScanFilter::LiveHeaders(*wall_ms)
-        } else {
-            ScanFilter::LiveValues(*wall_ms)
-        };
-        // Only backups read the internal records of an atomic namespace.
-        let namespace = record::split_namespaced_key(&range.prefix.0).map(|(namespace, _)| namespace);
-        let is_ordinary = namespace.is_some_and(|namespace| base.view().atomicity(&namespace) == Atomicity::Ordinary);
-        let excluded = if *with_deletes || is_ordinary { None } else { record::internal_range(&range.prefix) };
-        let is_dead = |Outline { lifetime, .. }| {
-            if *with_deletes { lifetime.is_expired(*wall_ms) } else { !lifetime.is_live(*wall_ms) }
-        };
-
-        let mut live = LivePage::default();
-        let mut after = range.after.clone();
-        let mut bytes = 0;
-        loop {
-            // Read at least as many records as were skipped so far, so that a long run of dead records takes few reads.
-            let wanted = (limit - live.items.len()).max(live.skipped as usize).min(limits::SCAN_PAGE_MAX);
-            let cursor = after.as_ref().map(|key| &key[..]);
-            let keys = ScanKeys { prefix: &range.prefix, after: cursor, excluded: excluded.as_ref() };
-            let size = (wanted, bytes_max);
-            let memory = match filter {
-                ScanFilter::LiveHeaders(_) => None,
-                _ => base.replica.reserve_for_scan(range.partition, keys, size, deadline).await?,
-            };
-            let read = base.replica.scan_filtered(range.partition, keys, size, filter);
-            let page = read_page(base, range.partition, read).await?;
-            drop(memory);
-            let skipped = u32::try_from(page.skipped.div_ceil(INDEX_SKIPS_PER_RECORD)).unwrap_or(u32::MAX);
-            live.skipped = live.skipped.saturating_add(skipped);
-
-            live.items.reserve(page.items.len());
-            let mut records = page.items.into_iter();
-            while live.items.len() < limit
-                && let Some((key, mut record)) = records.next()
-            {
-                let outline = record::outline(&record);
-                let is_dead = outline.is_some_and(is_dead);
-                // A header without its values has no checksum of its own.
-                let is_header_only = outline.is_some_and(|outline| record.len() < outline.record_bytes());
-                if !((is_dead || *keys_only) && is_header_only) {
-                    base.replica.verify(&key, &record)?;
-                }
-                // The engine may return more than the header. A slice would keep those bytes in memory.
-                if *keys_only && let Some(outline) = outline.filter(|outline| outline.header_bytes < record.len()) {
-                    record = Bytes::copy_from_slice(&record[..outline.header_bytes]);
-                }
-
-                bytes += key.len() + record.len();
-                // Only the last key can become the cursor, and cloning a key for the first time allocates.
-                if records.as_slice().is_empty() || !is_dead && live.items.len() + 1 == limit {
-                    after = Some(Blob(key.clone()));
-                }
-                if is_dead {
-                    live.skipped += 1;
-                } else {
-                    live.items.push((Blob(key), Blob(record)));
-                }
-            }
-
-            let has_more = page.more || records.next().is_some();
-            let is_full = live.items.len() == limit
-                || bytes >= bytes_max
-                || live.skipped as usize >= limits::SCAN_REPLICA_SKIPPED_MAX;
-            // A page that ends early must advance the cursor.
-            let is_overdue = after != range.after && Instant::now() >= soft_deadline;
-            if !has_more || is_full || is_overdue {
-                live.resume = after.filter(|_| has_more);
-                base.replica.check_range(range.partition, &range.prefix.0)?;
-                return base.replica.check_still_readable(scope, epoch).map(|()| live);
-            }
-            tokio::task::yield_now().await;
-        }
-    })
-}
-
-fn page_limit(request: &PageRequest) -> usize {
-    usize::try_from(request.limit).unwrap_or(usize::MAX).clamp(1, limits::SCAN_PAGE_MAX)
-}
-
-/// Awaits a read from the store and records its duration. Fails if the store skipped a corrupt region.
-async fn read_page(
-    base: &NodeHandles,
-    partition: PartitionId,
-    read: impl Future<Output = Result<ScanPage, StoreError>>,
-) -> Result<ScanPage, ServeError> {
-    let began = Instant::now();
-    let page = read.await;
-    base.meters.record_storage_call(StorageCall::Scan, began.elapsed(), &page);
-
-    let page = page.map_err(|error| storage_error(&error))?;
-    if page.corrupt_regions > 0 {
-        base.replica.report_unreadable(partition, &RecordError::Corrupt);
-        return Err(ServeError::Unavailable("the store's files are corrupt in this range".into()));
-    }
-    Ok(page)
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ mod clocks;
 mod cuts;
 mod finding;
 mod format;
+mod groups;
 mod jobs;
 mod joins;
 mod loss;
@@ -164,6 +165,7 @@ fn examine(queries: &[QueryResult]) -> Vec<Finding> {
     findings.extend(members::not_ready(queries, &explained));
     findings.extend(restores::find(queries));
     findings.extend(quotas::find(queries));
+    findings.extend(groups::find(queries));
     findings.extend(joins::find(queries));
     findings.sort_by(|a, b| (a.severity, a.kind, &a.nodes).cmp(&(b.severity, b.kind, &b.nodes)));
     findings

@@ -9,9 +9,10 @@ use dynamomini_model::types::{
 use dynamomini_placement::cluster_info::{ClusterInfo, MemberInfo};
 use dynamomini_placement::layout::Layout;
 use dynamomini_placement::view::ClusterView;
+use dynamomini_wire::blob::Blob;
 use dynamomini_wire::examine::{
-    AlertKind, CertificateExpiry, ConnectFailure, DiskSpace, FailingJob, LinkReport, NEVER_HEARD_MS, NodeDetails,
-    NodeReport, NotReady, NotReadyCause, OpenFiles, OutOfDateMember, PeerReport, QuotaUsage, RepairState,
+    AlertKind, CertificateExpiry, ConnectFailure, DiskSpace, FailingJob, LargestGroup, LinkReport, NEVER_HEARD_MS,
+    NodeDetails, NodeReport, NotReady, NotReadyCause, OpenFiles, OutOfDateMember, PeerReport, QuotaUsage, RepairState,
     SiblingWarning, StorageAlert,
 };
 use dynamomini_wire::gc::GcReport;
@@ -823,6 +824,26 @@ fn highest_usage_of_a_quota_is_reported() {
         let [finding] = &findings[..] else { panic!("{findings:?}") };
         assert_eq!((finding.kind, finding.severity), (Kind::QuotaFull, severity));
         assert!(finding.summary.contains(summary) && finding.remedy.contains("--max-keys"), "{finding:?}");
+    }
+}
+
+#[test]
+fn group_is_reported_only_if_other_nodes_are_emptier() {
+    const MIB: u64 = 1 << 20;
+    for (owners, group_mib, is_reported) in [(2, 60, true), (3, 60, false), (2, 20, false)] {
+        let findings = examine_with(|queries| {
+            for (index, query) in queries.iter_mut().enumerate() {
+                let bytes = if index < owners { group_mib * MIB } else { 0 };
+                let node_bytes = 100 * MIB + bytes;
+                let tag = Blob::copy(b"ann");
+                report(query).storage.bytes = node_bytes;
+                report(query).details.largest_group =
+                    Some(LargestGroup { namespace: Namespace::default(), tag, bytes, node_bytes });
+            }
+        });
+        let summaries: Vec<&str> = findings.iter().map(|finding| &*finding.summary).collect();
+        let expected = ["key group {ann} of namespace default makes n1, n2 much fuller than other nodes"];
+        assert_eq!(summaries, expected[..usize::from(is_reported)]);
     }
 }
 

@@ -47,6 +47,8 @@ pub enum Kind {
     RestoreUnfinished,
     /// A namespace rejects new data because of its quota, or soon will.
     QuotaFull,
+    /// A key group makes its owners much fuller than the other nodes.
+    LargeGroup,
     /// Catching up, a repair or an ownership change is waiting for a member that is down.
     TaskWaiting,
     /// A node does not join automatically, because it would own too much.
@@ -69,7 +71,7 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds, in reporting order.
-    pub const ALL: [Self; 32] = [
+    pub const ALL: [Self; 33] = [
         Self::SiteUnreachable,
         Self::NoQuorum,
         Self::MemberDown,
@@ -93,6 +95,7 @@ impl Kind {
         Self::MemberOutOfDate,
         Self::RestoreUnfinished,
         Self::QuotaFull,
+        Self::LargeGroup,
         Self::TaskWaiting,
         Self::JoinHeld,
         Self::JobFailing,
@@ -130,6 +133,7 @@ impl Kind {
             Self::MemberOutOfDate => "member_out_of_date",
             Self::RestoreUnfinished => "restore_unfinished",
             Self::QuotaFull => "quota_full",
+            Self::LargeGroup => "large_group",
             Self::TaskWaiting => "task_waiting",
             Self::JoinHeld => "join_held",
             Self::JobFailing => "job_failing",

@@ -10,10 +10,15 @@ use std::hash::{BuildHasherDefault, Hasher};
 use siphasher::sip::SipHasher13;
 use siphasher::sip128::{Hasher128, SipHasher13 as SipHasher13x128};
 
+use crate::group::hash_tag;
 use crate::types::{ClusterName, Namespace, NodeId, NodeName};
+use crate::{keyspace, limits};
 
 /// The SipHash key that derives a cluster's key from its name. The value is arbitrary but must never change.
 const ROOT_KEY: (u64, u64) = (0x6479_6e61_6d6f_6d69, 0x6e69_2d72_6f6f_7431);
+/// The bits of a position that all keys of a group share. Stored records depend on them, so they must never change.
+const GROUP_BITS: u64 = 0xffff << 48;
+const _: () = assert!(limits::PARTITIONS_MAX.ilog2() <= GROUP_BITS.count_ones(), "a split must not divide a group");
 
 #[derive(Clone, Copy)]
 #[repr(u8)]
@@ -66,14 +71,23 @@ impl ClusterHash {
         [hash.h1, hash.h2]
     }
 
-    /// Returns the position of a key in the hash space.
+    /// Returns the position of a key in the hash space, in a namespace without key groups.
     pub fn position(&self, namespace: &Namespace, key: &[u8]) -> u64 {
-        self.position_in(namespace.as_str(), key)
+        self.position_of(namespace.as_str(), key, None)
     }
 
-    /// Like `position`, but takes the namespace as a string.
-    pub fn position_in(&self, namespace: &str, key: &[u8]) -> u64 {
-        self.parts(Domain::Position, &[namespace.as_bytes(), key])
+    /// Returns the position of a key in a keyspace.
+    pub fn position_in(&self, keyspace: &str, key: &[u8]) -> u64 {
+        let group = if keyspace::has_groups(keyspace) { hash_tag(key) } else { None };
+        self.position_of(keyspace::namespace_name(keyspace), key, group)
+    }
+
+    /// Returns the position of a key that may belong to a group. The group decides the bits that select a partition. The
+    /// other bits still come from the key, because contexts and summaries identify a key by its position.
+    pub fn position_of(&self, namespace: &str, key: &[u8], group: Option<&[u8]>) -> u64 {
+        let position = self.parts(Domain::Position, &[namespace.as_bytes(), key]);
+        let Some(group) = group else { return position };
+        self.parts(Domain::Position, &[namespace.as_bytes(), group]) & GROUP_BITS | position & !GROUP_BITS
     }
 
     /// Returns the checksum of a record body. It also covers the namespaced key, so that a record stored under the
@@ -189,6 +203,10 @@ mod tests {
             hash.tree_key(b"key"),
         ];
         assert_eq!(got, PINNED, "{got:#x?}");
+
+        let grouped = hash.position_in("default.1000000001", b"a{key}");
+        let alone = hash.position(&Namespace::default(), b"a{key}");
+        assert_eq!((grouped >> 48, grouped << 16), (PINNED[0] >> 48, alone << 16));
     }
 
     const PINNED: [u64; 5] = [

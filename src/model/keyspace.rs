@@ -3,7 +3,8 @@
 //! A namespace can be dropped and created again while a replica that is down still holds its old records. Each
 //! incarnation of a namespace therefore stores its keys under its own prefix, called a keyspace. The new namespace
 //! never sees the old records, even if they have not been deleted yet. Placement depends only on the namespace's name,
-//! so clients do not know about keyspaces.
+//! and on whether it has [key groups](crate::group). The keyspace records both, so the position of a stored key follows from
+//! that key alone.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -16,6 +17,11 @@ use crate::types::Namespace;
 
 /// Separates the namespace from its generation. No namespace name contains it.
 const SEPARATOR: char = '.';
+/// The number that is added to the generation of a keyspace with key groups. No layout version comes near it. Unlike a
+/// suffix, a larger number is still a valid keyspace for the clients and backups of every release.
+const GROUPS_OFFSET: u64 = 1_000_000_000;
+/// The number of digits from which a generation includes [`GROUPS_OFFSET`].
+const GROUPS_DIGITS: usize = GROUPS_OFFSET.ilog10() as usize + 1;
 
 /// One incarnation of a namespace: `NAME` for a namespace from a configuration file, or `NAME.GENERATION` for a
 /// namespace that was created at run time.
@@ -35,6 +41,16 @@ impl Keyspace {
         Self(format!("{namespace}{SEPARATOR}{generation}").into())
     }
 
+    /// Like [`Self::created`], for a namespace with key groups.
+    pub fn created_with_groups(namespace: &Namespace, generation: u64) -> Self {
+        Self::created(namespace, GROUPS_OFFSET.saturating_add(generation))
+    }
+
+    /// Returns whether keys with the same hash tag have the same partition.
+    pub fn has_groups(&self) -> bool {
+        has_groups(&self.0)
+    }
+
     /// Returns whether this is the keyspace of a namespace from a configuration file.
     pub fn is_configured(&self) -> bool {
         !self.0.contains(SEPARATOR)
@@ -42,6 +58,11 @@ impl Keyspace {
 
     /// Returns the layout version that created the namespace, or 0 for a namespace from a configuration file.
     pub fn generation(&self) -> u64 {
+        self.number() % GROUPS_OFFSET
+    }
+
+    /// Returns the number after the name, or 0 if there is none.
+    pub(crate) fn number(&self) -> u64 {
         self.0.split_once(SEPARATOR).and_then(|(_, generation)| generation.parse().ok()).unwrap_or(0)
     }
 
@@ -72,6 +93,11 @@ impl Keyspace {
 /// Returns the namespace name from a keyspace string, such as the prefix of a stored key.
 pub fn namespace_name(keyspace: &str) -> &str {
     keyspace.bytes().position(|byte| char::from(byte) == SEPARATOR).map_or(keyspace, |end| &keyspace[..end])
+}
+
+/// Like [`Keyspace::has_groups`], for a keyspace string.
+pub(crate) fn has_groups(keyspace: &str) -> bool {
+    keyspace.len() > GROUPS_DIGITS && keyspace.len() - namespace_name(keyspace).len() > GROUPS_DIGITS
 }
 
 /// Joins a keyspace and a user's key with a zero byte.
@@ -106,6 +132,7 @@ impl<'de> Deserialize<'de> for Keyspace {
 mod tests {
     use super::*;
     use crate::hash::ClusterHash;
+    use crate::types::Partitions;
     use crate::{limits, record};
 
     #[test]
@@ -121,6 +148,27 @@ mod tests {
             assert_eq!(record::position(&hash, &key), Some(hash.position(&orders, b"a.b")));
             assert_eq!(record::keyspace_of(&key), Some(keyspace.as_str()));
             assert_eq!(record::split_namespaced_key(&key), Some((orders.clone(), Bytes::from_static(b"a.b"))));
+        }
+    }
+
+    #[test]
+    fn only_a_keyspace_with_groups_follows_tags() {
+        let hash = ClusterHash::new(&"demo".parse().unwrap());
+        let orders = Namespace::new("a-long-name-with-1234567890").unwrap();
+        let grouped = Keyspace::created_with_groups(&orders, 17);
+        assert_eq!(Keyspace::parse(grouped.as_str()), Some(grouped.clone()));
+        assert_eq!(grouped.generation(), 17);
+
+        let finest = Partitions::new(limits::PARTITIONS_MAX).unwrap();
+        let position = |keyspace: &Keyspace, key: &[u8]| record::position(&hash, &keyspace.key(key)).unwrap();
+        let [first, second] = [b"order:{ann}:1", b"basket:{ann}!"].map(|key| position(&grouped, key));
+        assert_eq!(finest.of(first), finest.of(second));
+        assert_ne!(first, second, "a causal context must still identify its key");
+        assert_eq!(position(&grouped, b"plain"), hash.position(&orders, b"plain"));
+
+        for keyspace in [Keyspace::configured(&orders), Keyspace::created(&orders, GROUPS_OFFSET - 1)] {
+            assert!(!keyspace.has_groups());
+            assert_eq!(position(&keyspace, b"{ann}:1"), hash.position(&orders, b"{ann}:1"));
         }
     }
 

@@ -7,8 +7,10 @@ pub mod connect_failure;
 pub mod event_flags;
 #[cfg(feature = "server")]
 pub mod finding_kind;
+pub mod group;
 pub mod hash;
 pub mod internal_key;
+pub mod key_range;
 pub mod keyspace;
 pub mod limits;
 pub mod permission;

@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
+use crate::group::hash_tag;
 use crate::hash::ClusterHash;
 use crate::internal_key::InternalKey;
 use crate::types::Namespace;
@@ -95,7 +96,13 @@ pub fn internal_range(stored: &[u8]) -> Option<Range<Bytes>> {
 /// Returns the position of a namespaced key in the hash space, or `None` if it is malformed.
 pub fn position(hash: &ClusterHash, stored: &[u8]) -> Option<u64> {
     let prefix = keyspace_of(stored)?;
-    Some(hash.position_in(keyspace::namespace_name(prefix), &stored[prefix.len() + 1..]))
+    Some(hash.position_in(prefix, &stored[prefix.len() + 1..]))
+}
+
+/// Returns the hash tag of a namespaced key or prefix, if it has one and its keyspace has key groups.
+pub fn group_of(stored: &[u8]) -> Option<&[u8]> {
+    let prefix = keyspace_of(stored).filter(|prefix| keyspace::has_groups(prefix))?;
+    hash_tag(&stored[prefix.len() + 1..])
 }
 
 /// The part of a record's header that describes one version. The header consists of two sequences: the entries of the

@@ -8,7 +8,7 @@ use dynamomini_transport::{Identity, Permission};
 use dynamomini_wire::consensus::Submission;
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::layout::{LayoutRequest, Update};
-use dynamomini_wire::properties::Callers;
+use dynamomini_wire::properties::{Callers, GROUPS_PROTOCOL};
 use dynamomini_wire::rpc::Request;
 
 /// Rejects a request that the caller's certificate does not allow.
@@ -68,6 +68,7 @@ pub(crate) fn check(base: &NodeHandles, from: &Identity, request: &Request) -> R
         (Callers::Granted, Request::DirectGet(get)) => require(Permission::Get, &get.namespace, &get.key),
         (Callers::Granted, Request::Duplicates(get)) => require(Permission::Get, &get.namespace, &get.key),
         (Callers::Granted, Request::Scan(scan)) => require_scan(&scan.namespace, &scan.prefix),
+        (Callers::Granted, Request::Range(range)) => require_scan(&range.namespace, range.keys.common_prefix()),
         (Callers::Granted, Request::Count(count)) => require_scan(&count.namespace, &[]),
         (Callers::Granted, Request::Changes(changes)) => require_scan(&changes.namespace, &changes.prefix),
         (Callers::Granted | Callers::Admins, _) if grants.is_none() => Ok(()),
@@ -101,6 +102,20 @@ pub(crate) fn check_release(name: &NodeName, release: Release, request: &Request
         (Release::Unknown, _) => {
             Err(ServeError::Unavailable(format!("the release of node {name} has not been checked yet").into()))
         }
+    }
+}
+
+/// Rejects a node of 0.5.0 while a namespace has key groups, because it would place their keys in the wrong partitions.
+pub(crate) fn check_groups(base: &NodeHandles, name: &NodeName, protocol: u8) -> Result<(), ServeError> {
+    if protocol >= GROUPS_PROTOCOL {
+        return Ok(());
+    }
+    match base.views.catalog().grouped().next() {
+        Some(namespace) => Err(ServeError::Forbidden(format!(
+            "node {name} is too old to run in this cluster, because namespace {namespace} has key groups; upgrade it to \
+             0.6.0"
+        ))),
+        None => Ok(()),
     }
 }
 

@@ -6,7 +6,7 @@ use dynamomini_handles::NodeHandles;
 use dynamomini_placement::view::ClusterView;
 use dynamomini_transport::{ConnectionNumber, Peer};
 use dynamomini_wire::error::ServeError;
-use dynamomini_wire::rpc::Reply;
+use dynamomini_wire::rpc::{ClientCatalog, Reply};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -16,7 +16,11 @@ use crate::limits;
 /// Describes a view to a client. A revocation changes the layout version, and therefore ends the long polls.
 pub(crate) fn view_reply(view: &ClusterView) -> Reply {
     let revoked_nodes = view.catalog().revocations.keys.iter().filter(|(_, revocation)| revocation.is_node());
-    Reply::View(view.info().clone(), revoked_nodes.map(|(key, _)| *key).collect())
+    let catalog = ClientCatalog {
+        revoked_nodes: revoked_nodes.map(|(key, _)| *key).collect(),
+        grouped: view.catalog().grouped().cloned().collect(),
+    };
+    Reply::View(view.info().clone(), catalog)
 }
 
 /// The long polls that are currently waiting. Their total number is limited, and each waiting poll occupies one *slot*.

@@ -16,6 +16,7 @@ use dynamomini_transport::release::{is_too_old, too_old_message};
 use dynamomini_wire::catalog::CatalogOutcome;
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::layout::{LayoutReply, LayoutRequest};
+use dynamomini_wire::properties::GROUPS_PROTOCOL;
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
@@ -77,6 +78,17 @@ impl Rebalancer {
                 *keyspace = self.view().keyspace(namespace).cloned();
             }
 
+            if let CatalogChange::CreateNamespace { settings, .. } = &mut change
+                && settings.groups != Some(false)
+                && let Some(member) = self.member_without_groups().await?
+            {
+                if settings.groups == Some(true) {
+                    let text = format!("key groups need release 0.6.0 on all members; upgrade {member} first");
+                    return Ok(Err(CatalogError::Invalid(text)));
+                }
+                settings.groups = Some(false);
+            }
+
             let new_name = match &change {
                 CatalogChange::CreateNamespace { namespace, settings, .. } if !settings.force => Some(namespace),
                 _ => None,
@@ -112,6 +124,21 @@ impl Rebalancer {
             let lagging = self.send_to_members(deadline).await?;
             Ok(Ok(CatalogOutcome::new(catalog, changed, lagging)))
         })
+    }
+
+    /// Returns a member that is known to run 0.5.0, which would place the keys of a group in the wrong partitions. A member
+    /// whose release is unknown does no harm: if it returns with 0.5.0, it is rejected and never gets the catalog.
+    async fn member_without_groups(&self) -> Result<Option<NodeName>, ServeError> {
+        let view = self.view();
+        let gossiped = self.gossip.report().await?.members;
+        let lacks_groups = |node: &NodeId| match self.peer(*node).protocol() {
+            Some(protocol) => protocol < GROUPS_PROTOCOL,
+            None => {
+                let name = view.name_of(*node);
+                gossiped.iter().any(|member| member.name == name && member.software.starts_with("0.5."))
+            }
+        };
+        Ok(view.others().find(lacks_groups).map(|node| view.name_of(node)))
     }
 
     /// Returns the members that have not confirmed the last drop of a namespace with this name.

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dynamomini_model::group::hash_tag;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::{
@@ -80,6 +81,8 @@ pub struct ClusterView {
     members: BTreeMap<NodeId, MemberInfo>,
     namespaces: BTreeMap<Namespace, NamespacePolicy>,
     keyspaces: BTreeMap<Namespace, Keyspace>,
+    /// The namespaces with key groups. A client receives them with the description.
+    grouped: BTreeSet<Namespace>,
     copies: BTreeMap<Namespace, Copies>,
     /// The distinct values of `copies`.
     all_copies: BTreeSet<Copies>,
@@ -202,6 +205,7 @@ impl ClusterView {
             // Clients compare their digest with that of a node, and 0.5.0 hashes the configured counts.
             digest: digest(&hash, &info, &members, &policies(Ring::target_replicas)),
             keyspaces: namespaces.keys().map(|name| (name.clone(), catalog.keyspace(name))).collect(),
+            grouped: catalog.grouped().cloned().collect(),
             remote: sites.filter(|(_, site)| local_site.as_ref().is_some_and(|local| local != site)).collect(),
             local_site,
             info,
@@ -255,6 +259,24 @@ impl ClusterView {
     /// Returns whether a namespace is atomic.
     pub fn is_atomic(&self, namespace: &Namespace) -> bool {
         self.atomicity(namespace) == Atomicity::Atomic
+    }
+
+    /// Returns whether keys with the same hash tag have the same partition in a namespace.
+    pub fn has_groups(&self, namespace: &Namespace) -> bool {
+        self.grouped.contains(namespace)
+    }
+
+    /// Returns the group of a key, or of all keys with a prefix.
+    #[doc(hidden)]
+    pub fn group<'a>(&self, namespace: &Namespace, key: &'a [u8]) -> Option<&'a [u8]> {
+        if self.has_groups(namespace) { hash_tag(key) } else { None }
+    }
+
+    /// Sets the namespaces with key groups in a view without a catalog.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_groups(self, grouped: BTreeSet<Namespace>) -> Self {
+        Self { grouped, ..self }
     }
 
     /// Returns the catalog. It is empty in a client's view.
@@ -442,7 +464,7 @@ impl ClusterView {
 
     /// Returns a key's position in the hash space and its partition.
     pub fn place(&self, namespace: &Namespace, key: &[u8]) -> (u64, PartitionId) {
-        let position = self.hash.position(namespace, key);
+        let position = self.hash.position_of(namespace.as_str(), key, self.group(namespace, key));
         (position, self.partitions().of(position))
     }
 }

@@ -214,7 +214,7 @@ impl Replica {
     }
 
     /// Like [`Self::fetch_some`], but reads only the headers where those are sufficient.
-    async fn fetch_needed(
+    pub(crate) async fn fetch_needed(
         &self,
         keys: &[StorageKey],
         options: FetchOptions,

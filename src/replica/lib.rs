@@ -35,6 +35,7 @@ pub mod merkle;
 pub mod op;
 pub mod pace;
 pub mod quota;
+mod range;
 pub mod read_gate;
 mod read_steps;
 mod reads;

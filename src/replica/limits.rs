@@ -80,6 +80,8 @@ pub const TREE_LEAVES_MIN: u32 = 4;
 pub const TREE_WRITTEN_MAX: usize = 16 * 1024;
 /// Size after which a page that is read to build the hash trees ends early.
 pub const TREE_PAGE_BYTES: usize = 256 * 1024;
+/// Number of deleted or expired records that a replica skips before it ends its part of a scan or a range early.
+pub const SCAN_REPLICA_SKIPPED_MAX: usize = 4 * 1024;
 /// Maximum size of the file that stores the trees while the node is down.
 pub const TREE_FILE_MAX: u64 = 128 * 1024 * 1024;
 /// Maximum number of tree node hashes in one message.

@@ -87,7 +87,7 @@ impl KeyLocator {
 
     /// Returns the location of a key.
     pub fn locate(&self, keyspace: &Keyspace, key: &[u8]) -> KeyLocation {
-        let position = self.hash.position_in(keyspace.namespace(), key);
+        let position = self.hash.position_in(keyspace.as_str(), key);
         let bucket = self.buckets.bucket_of(position);
         KeyLocation { position, storage_key: StorageKey { bucket, key: keyspace.key(key) } }
     }
@@ -108,6 +108,11 @@ impl KeyLocator {
     pub fn bucket_containing(&self, partition: PartitionId) -> Result<Bucket, StoreError> {
         let containing = self.buckets.containing(partition).map(|containing| Bucket(containing.number()));
         containing.ok_or_else(|| StoreError::Misuse(format!("partition {partition} spans several buckets")))
+    }
+
+    /// Returns the storage key of a namespaced key, or `None` if it is malformed.
+    pub fn storage_key(&self, key: Bytes) -> Option<StorageKey> {
+        Some(StorageKey { bucket: self.buckets.bucket_of(record::position(&self.hash, &key)?), key })
     }
 
     /// Returns the storage key of a record, or `None` if its key is not in this partition.

@@ -17,9 +17,9 @@ use bytes::Bytes;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::internal_key::InternalKey;
 use dynamomini_model::keyspace::Keyspace;
+use dynamomini_model::record;
 use dynamomini_model::record::RecordError;
 use dynamomini_model::types::{Copies, Epoch, PartitionId};
-use dynamomini_model::{keyspace, record};
 use dynamomini_placement::catalog::Catalog;
 use dynamomini_placement::view::{Atomicity, ClusterView};
 use dynamomini_storage::StoreError;
@@ -333,7 +333,7 @@ impl TreesState {
         let PlannedChange { ref storage_key, before, after, .. } = *changed;
         let name = record::keyspace_of(&storage_key.key)?;
         let copies = copies_of_keyspace(&self.copies, name)?;
-        let position = hash.position_in(keyspace::namespace_name(name), &storage_key.key[name.len() + 1..]);
+        let position = hash.position_in(name, &storage_key.key[name.len() + 1..]);
 
         let old = match before {
             PreviousRecord::Digest(digest) => Some(digest),

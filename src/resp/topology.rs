@@ -13,6 +13,7 @@ use std::time::Duration;
 use crc::{CRC_16_XMODEM, Crc};
 use dynamomini_commands::reply::CommandError;
 use dynamomini_common::env::pause;
+use dynamomini_model::group::hash_tag;
 use dynamomini_model::types::{NodeId, NodeName};
 use dynamomini_node::{LocalClient, RedisAddress};
 use dynamomini_placement::view::ClusterView;
@@ -240,12 +241,7 @@ static CRC_16: Crc<u16> = Crc::<u16>::new(&CRC_16_XMODEM);
 
 /// Returns a key's slot. If the key has a non-empty hash tag (`{...}`), only the tag is hashed.
 pub(super) fn slot(key: &[u8]) -> u16 {
-    let tag = key.iter().position(|byte| *byte == b'{').and_then(|open| {
-        let inside = &key[open + 1..];
-        let end = inside.iter().position(|byte| *byte == b'}').filter(|end| *end > 0)?;
-        Some(&inside[..end])
-    });
-    CRC_16.checksum(tag.unwrap_or(key)) % SLOTS
+    CRC_16.checksum(hash_tag(key).unwrap_or(key)) % SLOTS
 }
 
 #[cfg(test)]

@@ -11,11 +11,14 @@ use bytes::Bytes;
 use dynamomini_common::env::Env;
 use dynamomini_common::limits;
 use dynamomini_model::hash::ClusterHash;
+use dynamomini_model::key_range::KeyRange;
 use dynamomini_model::record;
 use dynamomini_model::types::{Bucket, ClusterName, Epoch, NodeId, NodeName, Partitions};
 use dynamomini_model::version::{Actor, Context, NewVersion, RequestId, Siblings, Stamp};
 
-use crate::{Engine, Health, Mutation, ScanFilter, ScanKeys, ScanPage, StorageKey, StoreError, StoreIdentity};
+use crate::{
+    Engine, Health, KeyCursor, Mutation, ScanFilter, ScanKeys, ScanPage, StorageKey, StoreError, StoreIdentity,
+};
 
 /// Returns a store identity for tests.
 pub(crate) fn identity(node: &str) -> StoreIdentity {
@@ -91,6 +94,7 @@ pub(crate) async fn check(engine: &Engine) {
     runs_of_deletes_are_applied_in_order(engine).await;
     scans_are_ordered_and_paged(engine).await;
     scans_skip_the_excluded_range(engine).await;
+    cursor_merges_buckets(engine).await;
     header_scans_omit_values(engine).await;
     scans_are_stable_under_concurrent_writes(engine).await;
     batches_are_atomic(engine).await;
@@ -253,6 +257,33 @@ async fn scans_skip_the_excluded_range(engine: &Engine) {
         let found: Vec<&str> = page.items.iter().map(|(key, _)| std::str::from_utf8(key).unwrap()).collect();
         assert_eq!((&found[..], page.more), (expected, more), "{keys:?}, limit {limit}");
     }
+}
+
+/// Bucket 58 has long runs of adjacent keys, 59 and 60 have scattered ones, and 61 has none.
+async fn cursor_merges_buckets(engine: &Engine) {
+    let bucket_of = |number: u8| if number % 64 < 40 { 58 } else { 59 + u32::from(number % 2) };
+    let all: Vec<StorageKey> = (0..=u8::MAX).map(|number| storage_key(bucket_of(number), [b'k', number])).collect();
+    let batch = all.iter().map(|key| put(key.bucket.0, &key.key, "x")).collect();
+    engine.write(engine.epoch(), batch).await.unwrap();
+
+    let buckets = [58, 59, 60, 61].map(Bucket);
+    let excluded = Bytes::from_static(b"k\x30")..Bytes::from_static(b"k\x90");
+    for range in [KeyRange::all(), KeyRange::between(b"k\x05", b"k\xf0"), KeyRange::prefix("j")] {
+        for (reverse, step) in [(false, 1), (true, 7), (false, 300), (true, 300)] {
+            let is_selected = |key: &&StorageKey| range.contains(&key.key) && !excluded.contains(&key.key);
+            let mut expected: Vec<StorageKey> = all.iter().filter(is_selected).cloned().collect();
+            if reverse {
+                expected.reverse();
+            }
+            let mut cursor = KeyCursor::new(engine, &buckets, &range.clone().without(Some(&excluded)), reverse);
+            let mut found = Vec::new();
+            while !cursor.is_at_end() {
+                found.extend(cursor.next_keys(step).await.unwrap());
+            }
+            assert_eq!(found, expected, "{range:?}, reverse {reverse}, step {step}");
+        }
+    }
+    assert_eq!(engine.has_keys(&buckets, &KeyRange::prefix(b"k\x29")).await.unwrap(), [false, false, true, false]);
 }
 
 /// Returns a record with this many siblings of equal size.

@@ -24,6 +24,7 @@ mod embedded;
 mod epoch;
 mod error;
 mod health;
+mod key_cursor;
 pub mod limits;
 pub mod lock;
 mod memory;
@@ -47,6 +48,7 @@ use bytes::Bytes;
 pub use config::{Durability, RedisConfig, RedisSecrets, RedisTls, RedisTlsIdentity, StoreConfig};
 use dynamomini_common::env::Env;
 use dynamomini_model::capacity::ResourceUsage;
+use dynamomini_model::key_range::KeyRange;
 use dynamomini_model::types::{Bucket, ClusterName, Epoch, NodeName, Partitions};
 pub use embedded::loss::{LossCause, accept_loss, has_lost_records};
 pub use embedded::{Embedded, EmbeddedOptions, check_embedded_store};
@@ -54,12 +56,13 @@ pub use epoch::EpochLineage;
 pub use error::{OpenError, StoreError, Warning};
 use futures_util::future::BoxFuture;
 pub use health::Health;
+pub use key_cursor::KeyCursor;
 pub use memory::{Memory, MemorySnapshot};
 pub use memory_limit::{MemoryPressure, MemoryProbe, MemoryReport, MemoryState, MemoryUsage};
 pub use prefetch::Extent;
 #[cfg(feature = "redis")]
 pub use redis::Redis;
-use scan_range::ScanRange;
+use scan_range::{KeyListing, ScanRange};
 pub use scan_range::{ScanFilter, ScanKeys};
 #[cfg(any(test, feature = "simulation"))]
 pub use simulated::Corruption;
@@ -749,6 +752,32 @@ impl Engine {
                 check_bucket(bucket, engine.buckets())?;
                 engine.scan(range).await
             })
+        })
+    }
+
+    /// Checks for each bucket whether it has a record, live or dead, in a nonempty range.
+    ///
+    /// # Errors
+    /// See [`Engine::get_many`].
+    pub async fn has_keys(&self, buckets: &[Bucket], keys: &KeyRange) -> Result<Vec<bool>, StoreError> {
+        let listing = |&bucket| KeyListing { bucket, keys: keys.clone(), reverse: false, count: 1 };
+        let listings: Vec<KeyListing> = buckets.iter().map(listing).collect();
+        Ok(self.list_keys(&listings).await?.iter().map(|keys| !keys.is_empty()).collect())
+    }
+
+    /// Returns the keys of each listing, in order.
+    fn list_keys<'a>(&'a self, listings: &'a [KeyListing]) -> BoxFuture<'a, Result<Vec<Vec<Bytes>>, StoreError>> {
+        Box::pin(async move {
+            let mut results = Vec::with_capacity(listings.len());
+            for step in listings.chunks(limits::STORE_LISTINGS_MAX) {
+                dispatch!(self, engine => {
+                    for listing in step {
+                        check_bucket(listing.bucket, engine.buckets())?;
+                    }
+                    results.extend(engine.list_keys(step).await?);
+                });
+            }
+            Ok(results)
         })
     }
 

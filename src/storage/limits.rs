@@ -31,6 +31,8 @@ pub const STORE_SYNC_INTERVAL_MIN: Duration = Duration::from_millis(1);
 pub const STORE_READ_THREADS: usize = 16;
 /// Maximum number of index rows that the embedded engine lists without handing the work to another thread.
 pub const STORE_INLINE_ROWS_MAX: usize = 128;
+/// Maximum number of buckets whose keys an engine lists in one step, during which its writes wait.
+pub const STORE_LISTINGS_MAX: usize = 512;
 /// Number of keys of a bucket that the embedded engine deletes before it yields to other writes.
 pub const STORE_DELETE_STEP: usize = 1_000;
 /// Minimum size of a log file of the embedded engine.

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use dynamomini_common::env::Env;
 use dynamomini_model::types::{Bucket, Epoch, Partitions};
 use parking_lot::{Mutex, MutexGuard};
@@ -14,8 +15,8 @@ use crate::records::Records;
 #[cfg(any(test, feature = "simulation"))]
 use crate::simulated::{Disk, ServerLink};
 use crate::{
-    Health, Mutation, ScanPage, ScanRange, StorageKey, StoreError, StoreIdentity, StoreSize, StoredValue, WriteOptions,
-    epoch,
+    Health, KeyListing, Mutation, ScanPage, ScanRange, StorageKey, StoreError, StoreIdentity, StoreSize, StoredValue,
+    WriteOptions, epoch,
 };
 
 /// An in-memory store.
@@ -173,6 +174,16 @@ impl Memory {
         let read = |state: &mut State| {
             state.check_not_evicted(range.bucket)?;
             Ok(state.records.scan(range))
+        };
+        self.call(Access::Read, read).await
+    }
+
+    pub(super) async fn list_keys(&self, listings: &[KeyListing]) -> Result<Vec<Vec<Bytes>>, StoreError> {
+        let read = |state: &mut State| {
+            for listing in listings {
+                state.check_not_evicted(listing.bucket)?;
+            }
+            Ok(listings.iter().map(|listing| state.records.list_keys(listing)).collect())
         };
         self.call(Access::Read, read).await
     }

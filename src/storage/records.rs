@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::ops::Bound;
 
 use bytes::Bytes;
 use dynamomini_model::types::Bucket;
 
-use crate::{Mutation, ScanPage, ScanRange, StorageKey, StoreSize, StoredValue};
+use crate::{KeyListing, Mutation, ScanPage, ScanRange, StorageKey, StoreSize, StoredValue};
 
 /// Records by bucket and key.
 #[derive(Debug, Clone, Default)]
@@ -64,6 +65,18 @@ impl Records {
             page.items.push((key.clone(), value.clone()));
         }
         page
+    }
+
+    pub(crate) fn list_keys(&self, listing: &KeyListing) -> Vec<Bytes> {
+        let KeyListing { bucket, keys, reverse, count } = listing;
+        let end = match (&keys.end, bucket.0.checked_add(1)) {
+            (Some(end), _) => Bound::Excluded((*bucket, end.clone())),
+            (None, Some(next)) => Bound::Excluded((Bucket(next), Bytes::new())),
+            (None, None) => Bound::Unbounded,
+        };
+        let found = self.records.range((Bound::Included((*bucket, keys.start.clone())), end));
+        let found = found.map(|((_, key), _)| key.clone());
+        if *reverse { found.rev().take(*count).collect() } else { found.take(*count).collect() }
     }
 
     /// Removes the records of a bucket, and returns their number.

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use dynamomini_model::key_range::KeyRange;
 use dynamomini_model::record;
 use dynamomini_model::types::Bucket;
 
@@ -25,24 +26,12 @@ impl<'a> ScanKeys<'a> {
     }
 
     /// Returns the selected keys as nonempty intervals in ascending order.
-    fn intervals(self) -> Vec<KeyInterval> {
-        let start = match self.after {
-            // Appending a zero byte gives the next possible key.
-            Some(after) if after >= self.prefix => Bytes::from([after, &[0]].concat()),
-            _ => Bytes::copy_from_slice(self.prefix),
-        };
-        let end = prefix_end(self.prefix).map(Bytes::from);
-
-        let mut intervals = match self.excluded {
-            None => vec![KeyInterval { start, end }],
-            Some(excluded) => {
-                let first_end = end.as_ref().map_or(&excluded.start, |end| end.min(&excluded.start));
-                let first = KeyInterval { start: start.clone(), end: Some(first_end.clone()) };
-                vec![first, KeyInterval { start: start.max(excluded.end.clone()), end }]
-            }
-        };
-        intervals.retain(|interval| interval.ends_after(&interval.start));
-        intervals
+    fn intervals(self) -> Vec<KeyRange> {
+        let mut keys = KeyRange::prefix(self.prefix);
+        if let Some(after) = self.after {
+            keys = keys.starting_after(after);
+        }
+        keys.without(self.excluded)
     }
 }
 
@@ -78,20 +67,14 @@ impl ScanFilter {
     }
 }
 
-/// A contiguous range of keys.
+/// A request for the first keys of a range in one bucket.
 #[derive(Debug, Clone)]
-pub(super) struct KeyInterval {
-    /// The inclusive lower bound.
-    pub(super) start: Bytes,
-    /// The exclusive upper bound, or `None` if the interval extends to the end of the bucket.
-    pub(super) end: Option<Bytes>,
-}
-
-impl KeyInterval {
-    /// Checks whether a key is below the upper bound.
-    pub(super) fn ends_after(&self, key: &[u8]) -> bool {
-        self.end.as_deref().is_none_or(|end| key < end)
-    }
+pub(super) struct KeyListing {
+    pub(super) bucket: Bucket,
+    /// The range, which is not empty.
+    pub(super) keys: KeyRange,
+    pub(super) reverse: bool,
+    pub(super) count: usize,
 }
 
 /// The validated parameters of a scan.
@@ -99,7 +82,7 @@ impl KeyInterval {
 pub(super) struct ScanRange {
     pub(super) bucket: Bucket,
     /// The intervals in ascending order. They do not overlap.
-    pub(super) intervals: Vec<KeyInterval>,
+    pub(super) intervals: Vec<KeyRange>,
     pub(super) limit: usize,
     pub(super) bytes: usize,
     pub(super) filter: ScanFilter,
@@ -131,28 +114,11 @@ impl ScanRange {
     }
 }
 
-/// Returns the smallest key that is greater than all keys starting with `prefix`. Returns `None` if `prefix` is empty
-/// or consists only of `0xff` bytes, because no such key exists then.
-fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
-    let last = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
-    Some(end)
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
     use super::*;
-
-    #[test]
-    fn prefix_end_is_first_key_without_prefix() {
-        assert_eq!(prefix_end(b"ab"), Some(b"ac".to_vec()));
-        assert_eq!(prefix_end(b"a\xff\xff"), Some(b"b".to_vec()));
-        assert_eq!(prefix_end(b"\xff"), None);
-        assert_eq!(prefix_end(b""), None);
-    }
 
     /// Generates short keys from few bytes, so that they often equal or extend each other.
     fn short_key() -> impl Strategy<Value = Bytes> {

@@ -112,6 +112,13 @@ impl NamespacesReport {
     }
 }
 
+impl NamespaceInfo {
+    /// Returns whether keys with the same hash tag have the same owners.
+    pub fn has_groups(&self) -> bool {
+        self.keyspace.has_groups()
+    }
+}
+
 /// The description of one namespace.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]

@@ -62,6 +62,7 @@ const ACCEPT_DELTA: u16 = 57;
 const GET_SLOPPY: u16 = 70;
 /// The tag of all fields that are identified by a name.
 const NAMED: u16 = 71;
+const PAGES_WITH_VALUES: u16 = 80;
 
 /// An optional field with a value other than its default.
 #[derive(Debug, Serialize, Deserialize)]
@@ -188,6 +189,7 @@ impl Message for Traced {
             }
             Request::Get(get) => fields.field(GET_SLOPPY, 0, &mut get.sloppy),
             Request::FetchLivePage(page) => fields.field(PAGE_KEYS_ONLY, 0, &mut page.keys_only),
+            Request::FetchPages(pages) => fields.field(PAGES_WITH_VALUES, 0, &mut pages.with_values),
             Request::Accept(items) => items.iter_mut().enumerate().try_for_each(|(item, (_, accept))| {
                 fields.field(ACCEPT_FORWARDED, item, &mut accept.forwarded)?;
                 fields.field(ACCEPT_DELTA, item, &mut accept.delta)
@@ -209,6 +211,7 @@ impl Message for Traced {
                 fields.field(SETTINGS_MAX_BYTES, 0, &mut settings.max_bytes)?;
                 fields.field(SETTINGS_ATOMIC, 0, &mut settings.atomic)?;
                 fields.named("force", &mut settings.force)?;
+                fields.named("groups", &mut settings.groups)?;
                 fields.field(SETTINGS_EVICTION, 0, &mut settings.eviction)
             }
             request => request.as_write_mut().map_or(Ok(()), |put| fields.field(PUT_ATTEMPT, 0, &mut put.attempt)),
@@ -229,7 +232,10 @@ impl Message for Reply {
             | Self::Catalog(CatalogReply::Show(catalog) | CatalogReply::Changed(CatalogOutcome { catalog, .. })) => {
                 fields.catalog(catalog)
             }
-            Self::View(_, revoked_nodes) => fields.named("revoked_nodes", revoked_nodes),
+            Self::View(_, catalog) => {
+                fields.named("revoked_nodes", &mut catalog.revoked_nodes)?;
+                fields.named("grouped", &mut catalog.grouped)
+            }
             Self::Checkpoint(seen) => {
                 fields.named("redis_mapping", &mut seen.redis_mapping)?;
                 fields.named("lacks_redis_mapping", &mut seen.lacks_redis_mapping)

@@ -30,6 +30,7 @@ pub mod named;
 pub mod normalize;
 pub mod properties;
 pub mod pubsub;
+pub mod range;
 pub mod recovery;
 pub mod relay;
 mod replica;

@@ -3,6 +3,7 @@
 
 use dynamomini_common::labels;
 use dynamomini_model::types::{Namespace, TraceId};
+use dynamomini_placement::catalog::CatalogChange;
 
 use crate::atomic::Bundle;
 use crate::backup::BackupRequest;
@@ -10,12 +11,14 @@ use crate::catalog::CatalogRequest;
 use crate::consensus::{Applied, Operation, Submission};
 use crate::error::ServeError;
 use crate::examine::{ExamineRequest, ReportScope};
-use crate::layout::LayoutRequest;
-use crate::rpc::{ExpiringPutRequest, Reply, Request, RetryRequest, Traced};
+use crate::layout::{LayoutRequest, Update};
+use crate::rpc::{ExpiringPutRequest, PagesRequest, Reply, Request, RetryRequest, Traced};
 use crate::tasks::TaskOrder;
 
 /// The cost of a page of records, in keys. Reading adjacent records is cheaper than reading each separately.
 pub const PAGE_COST: usize = 32;
+/// The first protocol whose nodes know key groups.
+pub const GROUPS_PROTOCOL: u8 = 6;
 
 labels! {
     /// The request type, as it is labelled in metrics, logs and traces.
@@ -107,7 +110,9 @@ impl Request {
             }
             Self::Get(get) => (RequestKind::Get, OwnershipChanges, Granted, get.keys.len()),
             Self::DirectGet(_) | Self::Duplicates(_) => (RequestKind::Get, OwnershipChanges, Granted, 1),
-            Self::Scan(_) | Self::Count(_) => (RequestKind::Scan, OwnershipChanges, Granted, PAGE_COST),
+            Self::Scan(_) | Self::Count(_) | Self::Range(_) => {
+                (RequestKind::Scan, OwnershipChanges, Granted, PAGE_COST)
+            }
             Self::Changes(_) => (RequestKind::Watch, Nothing, Granted, 0),
 
             Self::Watch { .. } => (RequestKind::Watch, Nothing, All, 0),
@@ -148,9 +153,11 @@ impl Request {
             }
             Self::FetchSmall { .. } => (RequestKind::Fetch, GarbageCollection, Members, 1),
             Self::WasReplaced { .. } => (RequestKind::Fetch, GarbageCollection, Members, 0),
-            Self::FetchPage(_) | Self::FetchLivePage(_) | Self::PartitionCounts(_) | Self::FetchKeyPages(_) => {
-                (RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST)
-            }
+            Self::FetchPage(_)
+            | Self::FetchLivePage(_)
+            | Self::PartitionCounts(_)
+            | Self::FetchPages(_)
+            | Self::FetchRange(_) => (RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST),
 
             Self::Submit(Submission { operation: Operation::Read, .. }) => {
                 (RequestKind::Get, OwnershipChanges, Members, 1)
@@ -195,6 +202,14 @@ impl Request {
     pub fn protocol(&self) -> u8 {
         match self {
             Self::Examine(ExamineRequest::Report(_)) => 6,
+            Self::Range(_) | Self::FetchRange(_) | Self::FetchPages(PagesRequest { with_values: true, .. }) => 6,
+            Self::Catalog(CatalogRequest::Change(
+                CatalogChange::CreateNamespace { settings, .. } | CatalogChange::AlterNamespace { settings, .. },
+            )) if settings.groups == Some(true) => GROUPS_PROTOCOL,
+            Self::Layout(
+                LayoutRequest::Sync(Update { catalog: Some(catalog), .. })
+                | LayoutRequest::AcceptWithCatalog { catalog, .. },
+            ) if catalog.grouped().next().is_some() => GROUPS_PROTOCOL,
             _ => 5,
         }
     }
@@ -232,6 +247,7 @@ impl Request {
             Self::DirectGet(get) => Some(&get.namespace),
             Self::Duplicates(request) => Some(&request.namespace),
             Self::Scan(scan) => Some(&scan.namespace),
+            Self::Range(range) => Some(&range.namespace),
             Self::Count(count) => Some(&count.namespace),
             Self::PartitionCounts(counts) => Some(&counts.namespace),
             Self::PartitionRoots(namespace, _) => Some(namespace),
@@ -267,7 +283,9 @@ impl Reply {
                 | Self::Fetch(_)
                 | Self::FetchPage { .. }
                 | Self::LivePage(_)
-                | Self::KeyPages(_)
+                | Self::Pages(_)
+                | Self::Range(_)
+                | Self::ReplicaRange(_)
                 | Self::SyncRecords(_)
                 | Self::Applied(Applied::Read(_))
         )
@@ -305,7 +323,9 @@ impl Reply {
             | Self::Gc(_)
             | Self::Clock(_)
             | Self::LivePage(_)
-            | Self::KeyPages(_)
+            | Self::Pages(_)
+            | Self::Range(_)
+            | Self::ReplicaRange(_)
             | Self::Checkpoint(_)
             | Self::Dropped(_)
             | Self::Layout(_)

@@ -72,9 +72,9 @@ pub struct LivePage {
     pub skipped: u32,
 }
 
-/// A request for the live keys of several partitions, with the headers of their records.
+/// A request for the live records of several partitions.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct KeyPagesRequest {
+pub struct PagesRequest {
     pub partitions: Vec<PartitionId>,
     /// The prefix that the namespaced keys must have.
     pub prefix: Blob,
@@ -82,6 +82,9 @@ pub struct KeyPagesRequest {
     pub limit: u32,
     /// The coordinator's wall clock, in milliseconds since the Unix epoch, which decides whether a value has expired.
     pub wall_ms: u64,
+    /// Whether whole records are needed instead of their headers.
+    #[serde(skip)]
+    pub with_values: bool,
 }
 
 /// A request for a replica's counts of live keys.

@@ -5,6 +5,8 @@
 //! deadline is sent in the transport frame, not in the message. Payloads that belong to one subsystem are defined in
 //! the module of `wire` that is named after that subsystem.
 
+use std::collections::BTreeSet;
+
 use dynamomini_model::types::{Namespace, PartitionId, TraceId};
 use dynamomini_model::version::{Ballot, Context, RequestId};
 pub use dynamomini_placement::cluster_info::{ClusterInfo, MemberInfo};
@@ -30,10 +32,11 @@ use crate::gc::{GcReply, GcRequest};
 use crate::gossip::{GossipReply, GossipRequest, KeyringCommand, KeysReport, MembersReport};
 use crate::layout::{LayoutReply, LayoutRequest};
 use crate::pubsub::{PubsubReply, PubsubRequest};
+use crate::range::{RangeReply, RangeRequest, ReplicaRange, ReplicaRangeRequest};
 use crate::recovery::{Checkpoint, DroppedReply, DroppedRequest, LastSeen};
 use crate::relay::{Receipts, RelayRequest};
 pub use crate::replica::{
-    Fetched, KeyPagesRequest, LivePage, LivePageRequest, PageRequest, PartitionCount, PartitionCountsRequest,
+    Fetched, LivePage, LivePageRequest, PageRequest, PagesRequest, PartitionCount, PartitionCountsRequest,
     ReplicaWrite, StorageKeyRef,
 };
 use crate::script::ScriptRequest;
@@ -214,8 +217,8 @@ pub enum Request {
     PartitionCounts(PartitionCountsRequest),
     /// Peers only: describe the Redis connections of one user.
     ClientList(ClientQuery),
-    /// Peers only: return this replica's first page of keys in each of several partitions.
-    FetchKeyPages(KeyPagesRequest),
+    /// Peers only: return this replica's first page in each of several partitions.
+    FetchPages(PagesRequest),
     /// Peers only: read one record if it is small. The reply is [`Reply::Fetch`] or [`Reply::LargeRecord`].
     FetchSmall {
         /// The key.
@@ -237,6 +240,10 @@ pub enum Request {
     ClientKill(Box<KillFilter>),
     /// Peers only: report on the sequencer of an atomic namespace.
     Owner(OwnerQuery),
+    /// Read the first keys of a range, in order.
+    Range(RangeRequest),
+    /// Peers only: return this replica's first records of a range.
+    FetchRange(ReplicaRangeRequest),
 }
 
 /// A node's reply to a request.
@@ -248,8 +255,8 @@ pub enum Reply {
     Get(Vec<Result<KeyRead, ServeError>>),
     /// A page of a scan.
     Scan(ScanReply),
-    /// The description of the cluster, and the hashes of the revoked keys of nodes.
-    View(ClusterInfo, #[serde(skip)] Vec<[u8; 32]>),
+    /// The description of the cluster.
+    View(ClusterInfo, #[serde(skip)] ClientCatalog),
     /// The node's status.
     Status(Box<NodeStatus>),
     /// One outcome for each record, in order.
@@ -348,8 +355,8 @@ pub enum Reply {
     PartitionCounts(Vec<Option<PartitionCount>>),
     /// The response to [`Request::ClientList`]: one line for each connection, in the format of Redis.
     ClientList(String),
-    /// The response to [`Request::FetchKeyPages`]: the pages of the first partitions, in order.
-    KeyPages(Vec<LivePage>),
+    /// The response to [`Request::FetchPages`]: the pages of the first partitions, in order.
+    Pages(Vec<LivePage>),
     /// The size of a record that is too large for [`Request::FetchSmall`].
     LargeRecord(usize),
     /// Half of the root hash for each requested partition, in order. It is `None` if the replica cannot vouch for it.
@@ -358,6 +365,19 @@ pub enum Reply {
     ClientKill(usize),
     /// The response to [`Request::Owner`].
     Owner(OwnerReport),
+    /// The response to [`Request::Range`].
+    Range(RangeReply),
+    /// The response to [`Request::FetchRange`].
+    ReplicaRange(Box<ReplicaRange>),
+}
+
+/// The parts of the catalog that a client needs.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct ClientCatalog {
+    /// The hashes of the revoked keys of nodes.
+    pub revoked_nodes: Vec<[u8; 32]>,
+    /// The namespaces with key groups.
+    pub grouped: BTreeSet<Namespace>,
 }
 
 impl From<ExplainableRequest> for Request {
@@ -488,10 +508,15 @@ mod tests {
 
     #[test]
     fn encoding_of_key_pages_is_stable() {
-        let request =
-            KeyPagesRequest { partitions: vec![PartitionId(16)], prefix: Blob::copy(b"p"), limit: 3, wall_ms: 7 };
-        assert_eq!(hex(&Request::FetchKeyPages(request)), "3b011001700307");
-        assert_eq!(hex(&Reply::KeyPages(vec![LivePage::default()])), "3301000000");
+        let request = PagesRequest {
+            partitions: vec![PartitionId(16)],
+            prefix: Blob::copy(b"p"),
+            limit: 3,
+            wall_ms: 7,
+            with_values: false,
+        };
+        assert_eq!(hex(&Request::FetchPages(request)), "3b011001700307");
+        assert_eq!(hex(&Reply::Pages(vec![LivePage::default()])), "3301000000");
     }
 
     #[test]

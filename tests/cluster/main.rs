@@ -18,6 +18,7 @@ mod inprocess;
 #[path = "../support/linearizability/mod.rs"]
 mod linearizability;
 mod processes;
+mod ranges;
 mod raw_resp;
 mod redis;
 #[path = "../support/resp.rs"]

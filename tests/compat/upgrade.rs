@@ -9,7 +9,8 @@
 
 use std::path::Path;
 
-use dynamomini::client::PutOptions;
+use dynamomini::client::{ClientError, PutOptions};
+use dynamomini::cluster::NamespaceSettings;
 use dynamomini_transport::tls::newest_protocol;
 use dynamomini_wire::gossip::{MemberState, MemberStatus};
 use tokio::sync::oneshot;
@@ -241,6 +242,36 @@ async fn features_work_in_a_mixed_cluster() {
     for node in 0..cluster.size() {
         stream_data::check_large_changes(&cluster, node).await;
     }
+}
+
+/// The released client does not know key groups, and therefore sends many requests to nodes that do not own their keys.
+#[tokio::test]
+async fn key_groups_wait_for_the_last_node_and_serve_released_clients() {
+    let mut cluster = Cluster::start_from(previous_program(), &SETTINGS).await;
+    upgrade(&mut cluster, 0).await;
+    let config = cluster.client_config();
+    let create = async |cluster: &Cluster, name: &str, groups| {
+        let client = cluster.pinned(0).await;
+        let mut settings = NamespaceSettings::default();
+        settings.groups = groups;
+        client.create_namespace(name.parse().unwrap(), Some(1), settings).await?;
+        Ok::<_, ClientError>(client.view().has_groups(&name.parse().unwrap()))
+    };
+    assert!(!create(&cluster, "early", None).await.unwrap());
+    let error = create(&cluster, "shop", Some(true)).await.unwrap_err();
+    assert!(error.to_string().contains("on all members"), "{error}");
+
+    upgrade(&mut cluster, 1).await;
+    upgrade(&mut cluster, 2).await;
+    assert!(create(&cluster, "shop", None).await.unwrap());
+    let released = async |line: &str| run(previous_program(), &config, &line.split(' ').collect::<Vec<_>>()).await;
+    let keys: Vec<String> = (0..6).map(|number| format!("order:{{ann}}:{number}")).collect();
+    for key in &keys {
+        released(&format!("set {key} paid --namespace shop")).await;
+        assert_eq!(released(&format!("get {key} --namespace shop")).await, "paid");
+    }
+    assert_eq!(released("scan --namespace shop").await.lines().collect::<Vec<_>>(), keys);
+    assert!(released("namespace list").await.contains("shop"));
 }
 
 /// A node of each release copies the partitions that it gains, first when a namespace gets fewer copies and then more.

@@ -43,7 +43,7 @@ fn write_backup(dir: &Path, number: u32, parent: Option<u32>, name: &str, record
         let record = value.is_some().then(|| Blob(record::encode(&hash, &key, &state)));
         entries.push(Entry { key: Blob(key), record });
     }
-    entries.sort_by_key(|entry| KeyPosition::new(&hash, metadata.partitions, &entry.key.0));
+    entries.sort_by_key(|entry| KeyPosition::new(&hash, &metadata, &entry.key.0));
 
     let manifest = Manifest::new(metadata, Scope::Namespace(name), parent);
     let mut writer = BackupWriter::Files(Box::new(DirWriter::new(Backup::path_for(dir, number), manifest).unwrap()));

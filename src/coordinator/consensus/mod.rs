@@ -60,7 +60,7 @@ pub fn command(base: &NodeHandles, request: CommandRequest) -> Result<Submission
     let CommandRequest { namespace, key, command, watch, w } = request;
     let view = base.view();
     let policy = policy(&view, &namespace)?;
-    let owners = Owners::at(&view, &namespace, base.locator.hash().position(&namespace, &key));
+    let owners = Owners::at(&view, &namespace, view.place(&namespace, &key).0);
     let majority = majority(&view, policy, owners);
 
     let replicas = extra_replicas(quorum(&view, &namespace, Verb::Write, w)?, majority[0]);

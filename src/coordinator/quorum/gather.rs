@@ -42,6 +42,13 @@ impl<'a> GatherQuorum<'a> {
         Some(node)
     }
 
+    /// Returns the best owner that has not been asked, although the quorum may not need it, and marks it as asked.
+    pub(crate) fn next_spare(&mut self) -> Option<NodeId> {
+        let node = (!self.untried.is_empty()).then(|| self.untried.remove(0))?;
+        self.tally.ask(node);
+        Some(node)
+    }
+
     /// Makes an owner that has failed the last candidate.
     pub(crate) fn try_again(&mut self, node: NodeId) {
         self.tally.forget(node);

@@ -32,8 +32,15 @@ impl PartitionId {
 
     /// Returns whether the partition contains a position of the 64-bit hash space.
     pub fn holds(self, position: u64) -> bool {
-        let leading = position.checked_shr(u64::BITS - self.bits()).unwrap_or(0);
-        leading | 1 << self.bits() == u64::from(self.0)
+        self.peer_at(position) == self
+    }
+
+    /// Returns the partition of the same size that contains a position.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn peer_at(self, position: u64) -> Self {
+        let leading = ((position >> 32) as u32).checked_shr(u32::BITS - self.bits()).unwrap_or(0);
+        Self(leading | 1 << self.bits())
     }
 
     /// Returns whether the ID implies a partition count above the limit.

@@ -98,7 +98,7 @@ impl Siblings {
 /// Returns the bits that distinguish the actors of a keyspace. Stored records depend on the result, so it must not
 /// change. Multiplying by an odd number gives each generation its own mask.
 fn actor_mask(keyspace: &Keyspace) -> u64 {
-    keyspace.generation().wrapping_mul(0x9e37_79b9_7f4a_7c15)
+    keyspace.number().wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
 #[cfg(test)]

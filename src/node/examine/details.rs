@@ -66,6 +66,7 @@ pub(super) async fn details(core: &Core) -> NodeDetails {
         client_certificates: client_certificates(core),
         held_joins: core.rebalancer.held_joins(),
         unchosen_copies: view.catalog().choices.unchosen_copies(view.info(), &core.founding_layout),
+        largest_group: core.replica.summaries().largest_group(&view),
         crl_problems: crl_problems(&core.peers.endpoint().trust().material(), core.env.host_ms()),
         site_rtts_us: site_rtts_us.into_iter().collect(),
     }

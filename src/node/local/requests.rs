@@ -162,8 +162,8 @@ impl LocalClient {
 
     /// Returns the bucket of a key. Scans proceed bucket by bucket.
     pub fn bucket(&self, namespace: &Namespace, key: &[u8]) -> Bucket {
-        let locator = &self.core().locator;
-        locator.buckets().bucket_of(locator.hash().position(namespace, key))
+        let core = self.core();
+        core.locator.buckets().bucket_of(core.view().place(namespace, key).0)
     }
 
     /// Returns the number of buckets.

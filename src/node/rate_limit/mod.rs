@@ -102,6 +102,7 @@ impl Receipt {
             Reply::DirectRead(direct) => direct.read.as_ref().map_or(0, values),
             Reply::Duplicates(duplicates) => duplicates.read.as_ref().map_or(0, values),
             Reply::Scan(page) => items(&page.items),
+            Reply::Range(page) => items(&page.items),
             Reply::Changes(changes) => items(&changes.items),
             _ => 0,
         });

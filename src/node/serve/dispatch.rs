@@ -2,7 +2,7 @@
 
 use dynamomini_common::limits;
 use dynamomini_coordinator::scope::{OwnedScope, RequestScope, Respond};
-use dynamomini_coordinator::{ClientPut, consensus, direct_get, find_duplicates, key_pages, live_page, pass_on};
+use dynamomini_coordinator::{ClientPut, consensus, direct_get, find_duplicates, pass_on};
 use dynamomini_membership::members::gossip;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::Namespace;
@@ -118,6 +118,7 @@ impl Serve {
         match request {
             Request::FetchSmall { key, confirmed } => self.fetch_small(key, confirmed, scope.deadline).await,
             Request::Scan(scan) => Box::pin(self.scan(caller, scan, scope)).await,
+            Request::Range(range) => Box::pin(self.range(range, scope)).await,
             Request::Count(count) => Box::pin(self.count(count, scope)).await,
             Request::PartitionCounts(request) => Box::pin(self.partition_counts(request, scope.deadline)).await,
             Request::DirectGet(get) => Box::pin(direct_get(&core.coordinator, get, scope)).await.map(Reply::DirectRead),
@@ -147,12 +148,10 @@ impl Serve {
             Request::Reserve | Request::Release | Request::Reap | Request::Replace | Request::IsProgressing => {
                 Err(ServeError::Invalid("this request is no longer supported".to_owned()))
             }
-            Request::FetchPage(page) => Box::pin(self.page(page, scope.deadline)).await,
-            Request::FetchLivePage(request) => {
-                core.locator.check_partition(request.page.partition)?;
-                live_page(&core.coordinator, &request, scope.deadline).await.map(Reply::LivePage)
-            }
-            Request::FetchKeyPages(request) => key_pages(core, request, scope.deadline).await.map(Reply::KeyPages),
+            request @ (Request::FetchPage(_)
+            | Request::FetchLivePage(_)
+            | Request::FetchPages(_)
+            | Request::FetchRange(_)) => Box::pin(self.replica_page(request, scope.deadline)).await,
             Request::Gossip(request) => match from {
                 Identity::Node(name) => Box::pin(gossip::serve(&core.gossip, name, request)).await.map(Reply::Gossip),
                 other => Err(ServeError::Forbidden(format!("{other} is not a node"))),

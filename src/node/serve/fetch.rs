@@ -1,9 +1,10 @@
 //! Serves the reads of this replica that other nodes request.
 
 use dynamomini_common::limits;
+use dynamomini_coordinator::{first_pages, live_page, page, range_page};
 use dynamomini_replica::fetch::{FetchOptions, is_large};
 use dynamomini_wire::error::ServeError;
-use dynamomini_wire::rpc::{Fetched, PageRequest, PartitionCountsRequest, Reply, StorageKeyRef};
+use dynamomini_wire::rpc::{Fetched, PartitionCountsRequest, Reply, Request, StorageKeyRef};
 use tokio::time::Instant;
 
 use crate::serve::Serve;
@@ -49,12 +50,26 @@ impl Serve {
         Ok(reply)
     }
 
-    pub(super) async fn page(&self, page: PageRequest, deadline: Instant) -> Result<Reply, ServeError> {
+    /// Serves the requests with which scans and ranges read this replica.
+    pub(super) async fn replica_page(&self, request: Request, deadline: Instant) -> Result<Reply, ServeError> {
         let core = &self.0;
-        core.locator.check_partition(page.partition)?;
-        let (items, more) = dynamomini_coordinator::page(&core.coordinator, &page, deadline).await?;
-        let items = items.into_iter().map(|(key, record)| (key.into(), record.into())).collect();
-        Ok(Reply::FetchPage { items, more })
+        match request {
+            Request::FetchPage(request) => {
+                core.locator.check_partition(request.partition)?;
+                let (items, more) = page(core, &request, deadline).await?;
+                let items = items.into_iter().map(|(key, record)| (key.into(), record.into())).collect();
+                Ok(Reply::FetchPage { items, more })
+            }
+            Request::FetchLivePage(request) => {
+                core.locator.check_partition(request.page.partition)?;
+                live_page(core, &request, deadline).await.map(Reply::LivePage)
+            }
+            Request::FetchPages(request) => first_pages(core, request, deadline).await.map(Reply::Pages),
+            Request::FetchRange(request) => {
+                Ok(Reply::ReplicaRange(Box::new(range_page(core, &request, deadline).await?)))
+            }
+            _ => Err(ServeError::Internal("the request is not for a page".to_owned())),
+        }
     }
 
     pub(super) async fn partition_counts(

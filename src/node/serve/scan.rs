@@ -1,11 +1,13 @@
-//! Serves scans, counts and watches. They read the replicas directly, so in an atomic namespace they must also account
+//! Serves scans, ranges, counts and watches. They read the replicas directly, so in an atomic namespace they must also account
 //! for the changes that only the sequencer has.
 
 use dynamomini_common::limits;
+use dynamomini_coordinator::range::RangeRead;
 use dynamomini_coordinator::scan::PageEnd;
 use dynamomini_coordinator::scope::RequestScope;
 use dynamomini_wire::changes::ChangesRequest;
 use dynamomini_wire::error::ServeError;
+use dynamomini_wire::range::RangeRequest;
 use dynamomini_wire::rpc::{CountReply, CountRequest, Reply, ScanCursor, ScanRequest};
 use tokio::time::Instant;
 use tracing::Instrument;
@@ -56,6 +58,15 @@ impl Serve {
             self.0.atomic.flush(&namespace, scope.deadline).await?;
         }
         Ok(Reply::Scan(page))
+    }
+
+    pub(super) async fn range(&self, request: RangeRequest, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
+        let view = self.0.view();
+        if view.is_atomic(&request.namespace) {
+            return self.0.atomic.range(&view, &request, scope).await.map(Reply::Range);
+        }
+        let read = RangeRead::new(&self.0.coordinator, &view, &request, scope)?;
+        Ok(Reply::Range(read.reply(read.records(false).await?)))
     }
 
     pub(super) async fn count(&self, request: CountRequest, scope: RequestScope<'_>) -> Result<Reply, ServeError> {

@@ -162,10 +162,13 @@ impl Draft<'_> {
         // A namespace must ask for eviction itself, so nothing is copied from `like`.
         let quota = settings.applied_to_quota(Quota::default())?;
         let is_atomic = settings.atomic.unwrap_or_else(|| self.layout.last_placement().is_atomic(like));
+        // A step of Redis's `SCAN` returns whole partitions, so a large group would make its reply too large.
+        let has_groups = settings.groups.unwrap_or(!namespace.as_str().starts_with(Namespace::REDIS_DATABASE_PREFIX));
         if let Ok(existing) = self.policy(namespace) {
             let limits = (self.catalog.rate_limit(namespace), self.catalog.quota(namespace));
             let is_identical = existing == policy
                 && limits == (rate_limit, quota)
+                && settings.groups.is_none_or(|groups| groups == self.catalog.keyspace(namespace).has_groups())
                 && self.layout.last_placement().is_atomic(namespace) == is_atomic;
             return Err(CatalogError::Exists { namespace: namespace.clone(), is_identical });
         }
@@ -196,7 +199,11 @@ impl Draft<'_> {
         if n.is_some() || self.catalog.choices.has_copies(like, policy.n) {
             self.catalog.choices.choose_copies(namespace, policy.n);
         }
-        let keyspace = Keyspace::created(namespace, self.catalog.version);
+        let keyspace = if has_groups {
+            Keyspace::created_with_groups(namespace, self.catalog.version)
+        } else {
+            Keyspace::created(namespace, self.catalog.version)
+        };
         self.catalog.namespaces.insert(namespace.clone(), NamespaceEntry { keyspace, policy, rate_limit });
         self.set_quota(namespace, quota);
         Ok(())
@@ -204,6 +211,12 @@ impl Draft<'_> {
 
     fn alter(&mut self, namespace: &Namespace, settings: &NamespaceSettings) -> Result<(), CatalogError> {
         let before = self.policy(namespace)?;
+        if settings.groups.is_some_and(|groups| groups != self.catalog.keyspace(namespace).has_groups()) {
+            return Err(CatalogError::Invalid(format!(
+                "key groups are fixed when a namespace is created; export namespace {namespace}, and import it into a \
+                 new one"
+            )));
+        }
         let rate_limit = settings.applied_to_limit(self.catalog.rate_limit(namespace))?;
         let entry = NamespaceEntry {
             keyspace: self.catalog.keyspace(namespace),

@@ -97,6 +97,11 @@ impl Catalog {
         self.namespaces.get(namespace).map_or_else(|| Keyspace::configured(namespace), |entry| entry.keyspace.clone())
     }
 
+    /// Iterates over the namespaces with key groups.
+    pub fn grouped(&self) -> impl Iterator<Item = &Namespace> {
+        self.namespaces.iter().filter(|(_, entry)| entry.keyspace.has_groups()).map(|(name, _)| name)
+    }
+
     /// Returns the member that garbage collection and hinted handoff do without.
     pub fn absent_member(&self) -> Option<NodeId> {
         self.out_of_date.filter(|entry| !entry.is_returning).map(|entry| entry.member)

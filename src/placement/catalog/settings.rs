@@ -44,6 +44,10 @@ pub struct NamespaceSettings {
     /// an ownership change, and cannot become ordinary again.
     #[serde(skip)]
     pub atomic: Option<bool>,
+    /// Whether keys with the same hash tag, as in `order:{ann}:0042`, have the same owners. It is fixed when the
+    /// namespace is created, and is never copied from a template. The default is `true`.
+    #[serde(skip)]
+    pub groups: Option<bool>,
     /// Whether the change may lose data. This is not a setting of the namespace, and applies only to this change.
     ///
     /// - A namespace may become atomic or last-write-wins although some keys have siblings. Those keys then keep only
@@ -127,6 +131,7 @@ impl fmt::Display for NamespaceSettings {
             ("max_bytes", self.max_bytes.map(rate)),
             ("eviction", self.eviction.map(|eviction| eviction.to_string())),
             ("atomic", self.atomic.map(|atomic| atomic.to_string())),
+            ("groups", self.groups.map(|groups| groups.to_string())),
             ("force", self.force.then(|| true.to_string())),
         ];
         values.iter().try_for_each(|(name, value)| value.iter().try_for_each(|value| write!(f, " {name}={value}")))

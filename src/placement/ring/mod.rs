@@ -65,7 +65,7 @@ use std::ops::Range;
 pub use balance::{Balance, Moves, NodeLoad};
 use dynamomini_common::limits;
 use dynamomini_model::hash::ClusterHash;
-use dynamomini_model::types::{Namespace, NodeId, PartitionId, Partitions, Site, Zone};
+use dynamomini_model::types::{NodeId, PartitionId, Partitions, Site, Zone};
 
 use crate::site_copies::SiteCopies;
 
@@ -300,10 +300,6 @@ impl Ring {
     /// Returns all members, ordered by seat.
     pub fn members(&self) -> &[RingMember] {
         &self.members
-    }
-
-    pub fn partition(&self, namespace: &Namespace, key: &[u8]) -> PartitionId {
-        self.partitions.of(self.hash.position(namespace, key))
     }
 
     /// Returns the distinct owners of a partition, starting with the preferred coordinator.

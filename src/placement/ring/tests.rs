@@ -288,8 +288,7 @@ fn fallback_nodes_prefer_unused_zones() {
 fn keys_lie_in_the_partition_of_their_position() {
     let ring = ring(64, 2, &cluster(SHAPES[0].1, 0..5));
     let namespace = Namespace::default();
-    let partition = ring.partition(&namespace, b"key");
-    assert_eq!(partition, ring.partitions().of(hash().position(&namespace, b"key")));
+    let partition = ring.partitions().of(hash().position(&namespace, b"key"));
     assert!(ring.owned(ring.preference_list(partition)[1]).any(|owned| owned == partition));
 }
 

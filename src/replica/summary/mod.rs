@@ -8,6 +8,7 @@
 
 mod collections;
 mod expired;
+mod group;
 mod keyspace;
 mod partition;
 mod record;
@@ -24,10 +25,12 @@ use dynamomini_model::capacity::DataSize;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::record::{keyspace_of, position};
-use dynamomini_model::types::{Epoch, NamespaceUsage, PartitionId, Partitions};
+use dynamomini_model::types::{Epoch, Namespace, NamespaceUsage, PartitionId, Partitions};
 use dynamomini_placement::catalog::Catalog;
 use dynamomini_placement::view::{Atomicity, ClusterView};
 use dynamomini_storage::{StorageKey, StoreError};
+use dynamomini_wire::blob::Blob;
+use dynamomini_wire::examine::LargestGroup;
 pub use keyspace::QuotaUsage;
 use parking_lot::Mutex;
 pub use partition::KeyTotals;
@@ -218,6 +221,32 @@ impl Summaries {
         let state = self.state.lock();
         let summaries = state.summaries.of_partition(partition).iter();
         summaries.map(|(name, summary)| (name.clone(), summary.stored)).collect()
+    }
+
+    /// Returns the largest known key group of the ordinary namespaces. All keys of an atomic one have the same owners
+    /// anyway.
+    pub fn largest_group(&self, view: &ClusterView) -> Option<LargestGroup> {
+        let is_ordinary = |name: &&Namespace| view.atomicity(name) == Atomicity::Ordinary;
+        let grouped: BTreeMap<&Keyspace, &Namespace> = view
+            .catalog()
+            .grouped()
+            .filter(is_ordinary)
+            .filter_map(|name| Some((view.keyspace(name)?, name)))
+            .collect();
+        if grouped.is_empty() {
+            return None;
+        }
+
+        let state = self.state.lock();
+        let candidates = state.summaries.iter().filter(|(name, _)| grouped.contains_key(name));
+        let (name, summary) = candidates.max_by_key(|(_, summary)| summary.leading_group.bytes())?;
+        let group = &summary.leading_group;
+        (group.bytes() > 0).then(|| LargestGroup {
+            namespace: grouped[name].clone(),
+            tag: Blob::copy(group.tag()),
+            bytes: group.bytes(),
+            node_bytes: state.summaries.iter().map(|(_, summary)| summary.stored.bytes()).sum(),
+        })
     }
 
     /// Returns the keys that are live at `wall_ms` in each of the partitions whose summary knows them. The summaries of the

@@ -16,6 +16,7 @@ use dynamomini_storage::StorageKey;
 
 use crate::garbage::{NEVER, is_worth_stripping};
 use crate::limits;
+use crate::summary::group::LeadingGroup;
 use crate::summary::record::{RecordChange, RecordInfo, quota_bytes};
 
 /// The time for which a summary remembers expired keys, so that it can serve coordinators whose clocks differ.
@@ -169,6 +170,7 @@ impl Expiry {
 pub(super) struct Summary {
     /// The size of all records, including tombstones and internal records. It is known only in a surveyed partition.
     pub(super) stored: DataSize,
+    pub(super) leading_group: LeadingGroup,
     /// The keys that are live at `counted_at`.
     live: KeyTotals,
     counted_at: u64,
@@ -188,6 +190,7 @@ impl Summary {
         let start = wall_ms.saturating_sub(CLOCK_SKEW_MS);
         Self {
             stored: DataSize::default(),
+            leading_group: LeadingGroup::default(),
             live: KeyTotals::default(),
             counted_at: start,
             listed: start..NEVER,
@@ -200,10 +203,11 @@ impl Summary {
 
     /// Applies a stored change. Returns the work for the new record if it has already expired.
     pub(super) fn apply(&mut self, change: &RecordChange, position: u64, rules: &Rules) -> Option<ExpiryWork> {
+        self.weigh_group(&change.key.key, change.before.as_ref(), change.after.as_ref());
         if let Some(before) = &change.before {
             self.remove(&change.key.key, position, before, rules.counting);
         }
-        self.add(&change.key, position, change.after.as_ref()?, rules)
+        self.count(&change.key, position, change.after.as_ref()?, rules)
     }
 
     /// Adds a record. Returns the work for it if it has already expired.
@@ -214,6 +218,19 @@ impl Summary {
         info: &RecordInfo,
         rules: &Rules,
     ) -> Option<ExpiryWork> {
+        self.weigh_group(&key.key, None, Some(info));
+        self.count(key, position, info, rules)
+    }
+
+    fn weigh_group(&mut self, key: &[u8], before: Option<&RecordInfo>, after: Option<&RecordInfo>) {
+        if let Some(tag) = record::group_of(key) {
+            let bytes = |info: Option<&RecordInfo>| info.map_or(0, |info| stored_size(key, info).bytes());
+            self.leading_group.update(tag, bytes(before), bytes(after));
+        }
+    }
+
+    /// Adds a record to the totals and to the list of expiries.
+    fn count(&mut self, key: &StorageKey, position: u64, info: &RecordInfo, rules: &Rules) -> Option<ExpiryWork> {
         self.stored = self.stored + stored_size(&key.key, info);
         let counted = rules.counting.counted(&key.key, position, info);
         let work = ExpiryWork::of(key, info, rules);

@@ -22,6 +22,10 @@ impl SummaryTable {
         Some(&row[search(row, name).ok()?].1)
     }
 
+    pub(super) fn iter(&self) -> impl Iterator<Item = &(Keyspace, Summary)> {
+        self.0.iter().flatten()
+    }
+
     /// Loads the first summary of each partition into the CPU cache. In this short loop, the cache misses overlap.
     pub(super) fn prefetch(&self, partitions: impl Iterator<Item = PartitionId>) {
         for partition in partitions {

@@ -9,6 +9,7 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
+use bytes::Bytes;
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::env::Env;
@@ -32,8 +33,8 @@ use crate::error::is_full;
 use crate::health::{Fault, HealthMonitor};
 use crate::prefetch::Extent;
 use crate::{
-    BeforeSync, Durability, Mutation, ScanFilter, ScanPage, ScanRange, Shortage, StorageKey, StoreError, StoreSize,
-    StoredValue, UNREADABLE, WriteOptions, epoch, limits, position_file,
+    BeforeSync, Durability, KeyListing, Mutation, ScanFilter, ScanPage, ScanRange, Shortage, StorageKey, StoreError,
+    StoreSize, StoredValue, UNREADABLE, WriteOptions, epoch, limits, position_file,
 };
 
 pub(crate) struct EngineCore {
@@ -176,6 +177,13 @@ impl EngineCore {
         let (keys, more, skipped) = index.page(range);
         let items = keys.into_iter().map(|(key, header)| Some((key, header?))).collect::<Option<_>>()?;
         Some(ScanPage { items, more, corrupt_regions: 0, skipped })
+    }
+
+    pub(super) fn list_keys(&self, listings: &[KeyListing]) -> Result<Vec<Vec<Bytes>>, StoreError> {
+        let index = self.shared.read();
+        // Closing the store empties the index, so this check must follow the lock.
+        self.check_open()?;
+        Ok(listings.iter().map(|listing| index.list_keys(listing)).collect())
     }
 
     /// Reads a page of a bucket. It bypasses the cache, so that scans detect corruption on disk.

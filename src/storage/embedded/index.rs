@@ -23,7 +23,7 @@ use crate::embedded::key_file::KeyFile;
 use crate::embedded::table::{EncodedLocation, Key, Row, Table};
 use crate::epoch::BatchTrailer;
 use crate::prefetch::Extent;
-use crate::{ScanFilter, ScanRange, StoreSize, StoredValue, limits};
+use crate::{KeyListing, ScanFilter, ScanRange, StoreSize, StoredValue, limits};
 
 /// The position and checksum of a record's value in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -499,6 +499,23 @@ impl Index {
             }
         }
         (found, false, skipped)
+    }
+
+    pub(super) fn list_keys(&self, listing: &KeyListing) -> Vec<Bytes> {
+        let KeyListing { bucket, keys, reverse, count } = listing;
+        let Some(table) = table_index(&self.buckets, *bucket) else { return Vec::new() };
+        let table = &self.buckets[table];
+        let collect = |rows: &mut dyn Iterator<Item = Row<'_>>| {
+            rows.take(*count)
+                .take_while(|row| keys.contains(row.key))
+                .map(|row| Bytes::copy_from_slice(row.key))
+                .collect()
+        };
+        if *reverse {
+            collect(&mut table.rows_before(keys.end.as_deref()))
+        } else {
+            collect(&mut table.rows_from(Bound::Included(&keys.start)))
+        }
     }
 
     /// Returns the size of a scan page that consists of whole records.

@@ -54,6 +54,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use dynamomini_common::env::{Env, IoPool, StopOnDrop};
 use dynamomini_common::files::{create_directory, remove_unfinished};
 use dynamomini_model::capacity::ResourceUsage;
@@ -69,8 +70,8 @@ use crate::memory_limit::{MemoryProbe, MemoryReport, MemoryState};
 use crate::position_file::PositionFile;
 use crate::prefetch::Extent;
 use crate::{
-    BeforeSync, Durability, Health, Mutation, OpenError, ScanPage, ScanRange, Shortage, StorageKey, StoreError,
-    StoreIdentity, StoreSize, StoredValue, Warning, WriteOptions, limits,
+    BeforeSync, Durability, Health, KeyListing, Mutation, OpenError, ScanPage, ScanRange, Shortage, StorageKey,
+    StoreError, StoreIdentity, StoreSize, StoredValue, Warning, WriteOptions, limits,
 };
 
 /// The time that closing waits for background tasks to finish.
@@ -304,6 +305,15 @@ impl Embedded {
             return Ok(page);
         }
         self.read(move |core| core.scan(&range)).await
+    }
+
+    pub(super) async fn list_keys(&self, listings: &[KeyListing]) -> Result<Vec<Vec<Bytes>>, StoreError> {
+        if listings.iter().map(|listing| listing.count).sum::<usize>() <= limits::STORE_INLINE_ROWS_MAX {
+            tokio::task::coop::consume_budget().await;
+            return self.core.list_keys(listings);
+        }
+        let listings = listings.to_vec();
+        self.read(move |core| core.list_keys(&listings)).await
     }
 
     pub(super) async fn delete_bucket(&self, bucket: Bucket) -> Result<u64, StoreError> {

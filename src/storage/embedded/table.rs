@@ -65,6 +65,15 @@ impl Table {
         pages.flat_map(|(_, page)| rows(page)).skip_while(is_before)
     }
 
+    /// Iterates over the rows below `end`, in descending order.
+    pub(super) fn rows_before<'a>(&'a self, end: Option<&'a [u8]>) -> impl Iterator<Item = Row<'a>> {
+        let pages = self.pages.range::<[u8], _>((Bound::Unbounded, end.map_or(Bound::Unbounded, Bound::Excluded)));
+        pages.rev().flat_map(move |(_, page)| {
+            let below: Vec<Row<'a>> = rows(page).take_while(|row| end.is_none_or(|end| row.key < end)).collect();
+            below.into_iter().rev()
+        })
+    }
+
     /// Inserts or replaces a row, and returns the previous location. Key and header must be shorter than 64 KiB.
     pub(super) fn insert(&mut self, row: Row<'_>) -> Option<EncodedLocation> {
         let Some((_, page)) = self.pages.range_mut::<[u8], _>(up_to(row.key)).next_back() else {
@@ -234,6 +243,11 @@ mod tests {
             let count = if step % 1_000 == 0 { usize::MAX } else { 3 };
             for start in [Bound::Included(&key[..]), Bound::Excluded(&key[..]), Bound::Unbounded] {
                 assert!(table.rows_from(start).take(count).eq(expected(start).take(count)), "step {step}");
+            }
+            for end in [Some(&key[..]), None] {
+                let below = model.range::<[u8], _>((Bound::Unbounded, end.map_or(Bound::Unbounded, Bound::Excluded)));
+                let keys = table.rows_before(end).map(|row| row.key);
+                assert!(keys.take(count).eq(below.rev().map(|(key, _)| &key[..]).take(count)), "step {step}");
             }
         }
     }

@@ -61,8 +61,8 @@ use crate::redis::memory::ServerMemory;
 use crate::redis::scripts::Reply;
 use crate::redis::server::ServerInfo;
 use crate::{
-    Health, MemoryState, Mutation, OpenError, RedisConfig, ScanPage, ScanRange, Shortage, StorageKey, StoreError,
-    StoreIdentity, StoreSize, StoredValue, Warning, WriteOptions, limits, stores_values,
+    Health, KeyListing, MemoryState, Mutation, OpenError, RedisConfig, ScanPage, ScanRange, Shortage, StorageKey,
+    StoreError, StoreIdentity, StoreSize, StoredValue, Warning, WriteOptions, limits, stores_values,
 };
 
 /// The maximum time that `close` waits for the monitoring task to finish.
@@ -229,6 +229,12 @@ impl Redis {
             self.link.add_missing_headers(session.epoch, range.bucket, &mut page).await;
         }
         Ok(page)
+    }
+
+    pub(super) async fn list_keys(&self, listings: &[KeyListing]) -> Result<Vec<Vec<Bytes>>, StoreError> {
+        let command = |session: &ServerSession| self.link.scripts.list(session.guard(), session.evicted, listings);
+        let parse = |parts| scripts::read_lists(parts).filter(|lists| lists.len() == listings.len());
+        Ok(self.link.run_guarded(None, false, command, parse).await?.1)
     }
 
     pub(super) async fn delete_bucket(&self, bucket: Bucket) -> Result<u64, StoreError> {

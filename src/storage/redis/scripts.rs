@@ -10,11 +10,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use dynamomini_model::key_range::KeyRange;
 use dynamomini_model::record;
 use dynamomini_model::types::{Bucket, Partitions};
 use redis::{Cmd, Pipeline, Script, Value};
 
-use crate::{Mutation, ScanPage, ScanRange, StorageKey};
+use crate::{KeyListing, Mutation, ScanPage, ScanRange, StorageKey};
 
 /// The size up to which a record is stored without a separate header. This is part of the stored format.
 const SMALL_RECORD_MAX: usize = 1024;
@@ -89,6 +90,18 @@ for at = 7, #ARGV, 2 do
 end
 local records = #unread > 0 and redis.call('HMGET', KEYS[2], unpack(unread)) or {}
 return {0, tonumber(meta[2] or '0'), items, records, more}
+";
+
+/// Lists keys. `ARGV[3]` is the expected count of evicted keys, as for [`SCAN`]. Each further key in `KEYS` is a sorted set,
+/// and has four arguments: the command, its two bounds and the number of keys. The result has one list for each set.
+const LIST: &str = r"
+if (string.match(redis.call('INFO', 'stats'), '\nevicted_keys:(%d+)') or '0') ~= ARGV[3] then return {1} end
+local result = {0, tonumber(meta[2] or '0')}
+for i = 2, #KEYS do
+  local at = 4 * i - 4
+  result[i + 1] = redis.call(ARGV[at], KEYS[i], ARGV[at + 1], ARGV[at + 2], 'LIMIT', 0, ARGV[at + 3])
+end
+return result
 ";
 
 /// Stores the missing headers of a bucket. `ARGV[3]` onwards are pairs of a field and its header. If a record has been
@@ -166,6 +179,7 @@ pub(super) struct Scripts {
     buckets: Partitions,
     pub(super) write: Script,
     pub(super) scan: Script,
+    list: Script,
     add_headers: Script,
     pub(super) drop: Script,
     pub(super) claim: Script,
@@ -199,6 +213,7 @@ impl Scripts {
             buckets,
             write: Script::new(&source(GUARD, WRITE)),
             scan: Script::new(&source(GUARD, SCAN)),
+            list: Script::new(&source(GUARD, LIST)),
             add_headers: Script::new(&source(GUARD, ADD_HEADERS)),
             drop: Script::new(&source(GUARD, DROP)),
             claim: Script::new(&source("", CLAIM)),
@@ -257,9 +272,26 @@ impl Scripts {
         cmd.arg(range.limit).arg(range.bytes.clamp(1, SCAN_BYTES_MAX));
         cmd.arg(u32::from(range.filter.accepts_all_headers())).arg(evicted);
         for interval in &range.intervals {
-            let lower = [b"[", &interval.start[..]].concat();
-            let upper = interval.end.as_ref().map_or(b"+".to_vec(), |end| [b"(", &end[..]].concat());
-            cmd.arg(lower).arg(upper);
+            cmd.arg(lower_bound(interval)).arg(upper_bound(interval));
+        }
+        cmd
+    }
+
+    /// Lists keys, unless the server's count of evicted keys differs from `evicted`.
+    pub(super) fn list(&self, guard: Guard<'_>, evicted: u64, listings: &[KeyListing]) -> Cmd {
+        let mut cmd = evalsha(&self.list, 1 + listings.len());
+        cmd.arg(&self.meta);
+        for listing in listings {
+            cmd.arg(self.sorted_set_key(listing.bucket));
+        }
+        cmd.arg(guard.sentinel).arg(guard.min_commits).arg(evicted);
+        for KeyListing { keys, reverse, count, .. } in listings {
+            if *reverse {
+                cmd.arg("ZREVRANGEBYLEX").arg(upper_bound(keys)).arg(lower_bound(keys));
+            } else {
+                cmd.arg("ZRANGEBYLEX").arg(lower_bound(keys)).arg(upper_bound(keys));
+            }
+            cmd.arg(count);
         }
         cmd
     }
@@ -381,7 +413,7 @@ impl Scripts {
     /// Loads all scripts.
     pub(super) fn load(&self) -> Pipeline {
         let mut pipeline = redis::pipe();
-        let guarded = [WRITE, SCAN, ADD_HEADERS, DROP, REINDEX, RECOUNT].map(|body| source(GUARD, body));
+        let guarded = [WRITE, SCAN, LIST, ADD_HEADERS, DROP, REINDEX, RECOUNT].map(|body| source(GUARD, body));
         for source in guarded.into_iter().chain([CLAIM, AUDIT].map(|body| source("", body))) {
             pipeline.cmd("SCRIPT").arg("LOAD").arg(source).ignore();
         }
@@ -405,6 +437,14 @@ pub(super) fn stored_header(bucket: Bucket, value: &[u8]) -> Option<&[u8]> {
     }
     let header = record::without_large_values(value).or_else(|| record::without_values(value));
     Some(header.filter(|_| bucket != Bucket::SYSTEM).unwrap_or_default())
+}
+
+fn lower_bound(keys: &KeyRange) -> Vec<u8> {
+    [b"[", &keys.start[..]].concat()
+}
+
+fn upper_bound(keys: &KeyRange) -> Vec<u8> {
+    keys.end.as_ref().map_or(b"+".to_vec(), |end| [b"(", &end[..]].concat())
 }
 
 /// Returns the complete text of a script, which starts with the shared constants.
@@ -499,6 +539,15 @@ pub(super) fn read_page(parts: Vec<Value>) -> Option<ScanPage> {
         }
     }
     Some(page)
+}
+
+/// Parses the elements of the response to [`Scripts::list`].
+pub(super) fn read_lists(parts: Vec<Value>) -> Option<Vec<Vec<Bytes>>> {
+    let read_list = |part| {
+        let Value::Array(keys) = part else { return None };
+        keys.into_iter().map(|key| read_bytes(key)?).collect()
+    };
+    parts.into_iter().map(read_list).collect()
 }
 
 /// Parses an optional value. The outer `None` means that the response is malformed.

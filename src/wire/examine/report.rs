@@ -11,6 +11,7 @@ use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::{Epoch, Namespace, NamespaceUsage, NodeId, NodeName, Quota, Site};
 use serde::{Deserialize, Serialize};
 
+use crate::blob::Blob;
 use crate::gc::GcReport;
 use crate::gossip::{MemberState, MemberStatus};
 use crate::hints::HintsFor;
@@ -190,6 +191,8 @@ pub struct NodeDetails {
     pub held_joins: Vec<(NodeName, String)>,
     /// The namespaces that aim for fewer than three copies, although the node knows of no operator who has chosen that.
     pub unchosen_copies: Vec<Namespace>,
+    /// The largest key group that the node stores.
+    pub largest_group: Option<LargestGroup>,
 }
 
 impl From<NodeReport> for NodeStatus {
@@ -499,6 +502,19 @@ pub struct TrafficInterval {
     pub put: Distribution,
     /// Read latency.
     pub get: Distribution,
+}
+
+/// The largest key group on a node. The sizes are those of keys, headers and values.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LargestGroup {
+    /// The namespace.
+    pub namespace: Namespace,
+    /// The hash tag, without its braces.
+    pub tag: Blob,
+    /// A lower bound for the size of the group.
+    pub bytes: u64,
+    /// The size of all records on the node.
+    pub node_bytes: u64,
 }
 
 /// The quota of a namespace, and one node's estimate of its usage.

@@ -34,7 +34,7 @@ pub(super) enum Dimension {
     Members,
     /// The number of clients that are connected, subscribed to other channels, or blocked on other keys.
     IdleClients,
-    /// The number of other namespaces, each of which is an empty cache.
+    /// The number of other namespaces, each of which is a cache. Only `other1` has keys, which are one group.
     Namespaces,
     /// The number of copies of a case in a pipeline. Only the round trips must not grow with it.
     PipelineLength,
@@ -119,6 +119,10 @@ impl Fixture {
             let name = Namespace::new(format!("other{number}")).unwrap();
             self.client.create_namespace(name, None, settings.clone()).await.unwrap();
         }
+
+        let group = (0..self.size(Dimension::OtherKeys)).map(|index| (format!("{{group}}{index}"), "value"));
+        let results = self.client.in_namespace(Namespace::new("other1").unwrap()).multi_set(group).await;
+        assert!(results.iter().all(Result::is_ok), "{results:?}");
     }
 
     /// Fills the empty default namespace.

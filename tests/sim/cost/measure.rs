@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dynamomini::client::{Client, ClientError, GetOptions, OrMap, PutOptions, ScanOptions, SetOptions, WatchOptions};
+use dynamomini::client::{
+    Client, ClientError, GetOptions, KeyRange, OrMap, PutOptions, RangeOptions, ScanOptions, SetOptions, WatchOptions,
+};
 use dynamomini::types::{Consistency, Namespace};
 use tokio::time::{Instant, sleep};
 
@@ -172,6 +174,14 @@ async fn run_native(client: &Client, operation: &str) -> Result<(), ClientError>
             let mut scan = client.scan(prefix, ScanOptions { keys_only, ..ScanOptions::default() });
             while scan.next().await?.is_some() {}
             Ok(())
+        }
+        "range" => {
+            let options = RangeOptions::default().reverse(true).limit(3).keys_only(true);
+            client.range(KeyRange::prefix("other"), options).await.map(drop)
+        }
+        "range_of_group" => {
+            let grouped = client.in_namespace(Namespace::new("other1").unwrap());
+            grouped.range(KeyRange::prefix("{group}"), RangeOptions::default().reverse(true).limit(3)).await.map(drop)
         }
         "watch" => {
             let mut watch = client.watch("watched", WatchOptions::default());

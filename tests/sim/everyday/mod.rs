@@ -10,6 +10,7 @@ mod expiry;
 mod listing;
 mod locks;
 mod pipelines;
+mod ranges;
 mod redis_errors;
 mod request_cost;
 mod transactions;

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use dynamomini::client::{Client, ClientBuilder, ClientError, GetOptions, PutOptions, ScanOptions, SetOptions};
+use dynamomini::client::{
+    Client, ClientBuilder, ClientError, GetOptions, KeyRange, PutOptions, RangeOptions, ScanOptions, SetOptions,
+};
 use dynamomini::types::{ClusterName, NodeName};
 use dynamomini_common::limits;
 use dynamomini_transport::{PemFile, TlsMaterial};
@@ -60,6 +62,13 @@ fn client_is_limited_to_its_grants() {
         app.put("a/1", "v", PutOptions::default()).await.unwrap();
         assert!(app.get("a/1").await.unwrap().exists());
         assert!(app.scan("a/", ScanOptions::default()).next().await.unwrap().is_some());
+        for keys in [KeyRange::prefix("a/"), KeyRange::between("a/0", "a/2")] {
+            assert_eq!(app.range(keys, RangeOptions::default()).await.unwrap().items.len(), 1);
+        }
+        for keys in [KeyRange::all(), KeyRange::between("a/0", "a1"), KeyRange::between("a", "a/2")] {
+            let error = app.range(keys, RangeOptions::default()).await.unwrap_err();
+            assert!(error.to_string().starts_with("not permitted"), "{error}");
+        }
         for error in [
             app.put("b/1", "v", PutOptions::default()).await.unwrap_err(),
             app.delete("a/1", PutOptions::default()).await.unwrap_err(),

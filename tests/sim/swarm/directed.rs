@@ -1,4 +1,4 @@
-//! Plans that stage combinations of storage faults which few seeds select. The general checkers judge them.
+//! Plans that stage combinations of features and faults which few seeds select. The general checkers judge them.
 
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::knobs::Knob;
@@ -62,6 +62,19 @@ fn hung_member_delays_no_change_and_serves_its_clients() {
         let report = run_without_violations(&plan);
         for situation in [Situation::ChangesWithHungMember, Situation::RequestAtHungNode] {
             assert!(report.situations.contains(&situation), "seed {} did not encounter {situation:?}", plan.seed);
+        }
+    }
+}
+
+#[test]
+fn ranges_are_right_during_partitions_joins_and_splits() {
+    let common = [Feature::Ranges, Feature::KeyGroups, Feature::MoreNodes, Feature::OwnershipChange];
+    let mut candidates = 1..;
+    for change in [OwnershipChange::Join, OwnershipChange::Split] {
+        for features in [&[][..], &[Feature::AtomicRanges]] {
+            let features = [&common[..], features].concat();
+            let mut plans = candidates.by_ref().map(|seed| Plan::directed(seed, &features, &[Fault::Partition]));
+            run_without_violations(&plans.find(|plan| OwnershipChange::of(plan) == Some(change)).unwrap());
         }
     }
 }

@@ -90,6 +90,12 @@ pub(super) enum Feature {
     Bystanders,
     /// A namespace has a quota, with or without eviction.
     Quotas,
+    /// A client pages through ranges of keys that others write.
+    Ranges,
+    /// The namespace of the ranges has key groups.
+    KeyGroups,
+    /// The namespace of the ranges is atomic.
+    AtomicRanges,
     /// The default namespace is atomic.
     Atomic,
     /// The namespace with the quota is atomic.
@@ -139,7 +145,7 @@ pub(super) enum Feature {
 }
 
 /// Every feature, with the percentage of seeds that select it. Features that need much simulated time are rarer.
-const FEATURES: [(Feature, u32); 64] = [
+const FEATURES: [(Feature, u32); 67] = [
     (Feature::MoreNodes, 40),
     (Feature::Sites, 25),
     (Feature::LossyNetwork, 40),
@@ -182,6 +188,9 @@ const FEATURES: [(Feature, u32); 64] = [
     (Feature::CollectionQuota, 30),
     (Feature::Bystanders, 80),
     (Feature::Quotas, 20),
+    (Feature::Ranges, 25),
+    (Feature::KeyGroups, 75),
+    (Feature::AtomicRanges, 40),
     (Feature::Atomic, 20),
     (Feature::AtomicQuota, 30),
     (Feature::Ledger, 30),

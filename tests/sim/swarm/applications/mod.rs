@@ -19,6 +19,7 @@ mod pipelines;
 mod pubsub;
 mod queue;
 mod quotas;
+mod ranges;
 pub(super) mod registers;
 mod renames;
 mod restores;
@@ -75,7 +76,7 @@ pub(super) struct RoundResult {
 
 /// Returns the selected applications that only check their own results.
 pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client, journal: &Journal) -> Vec<Box<dyn Application>> {
-    let applications: [(Feature, Box<dyn Application>); 20] = [
+    let applications: [(Feature, Box<dyn Application>); 21] = [
         (Feature::Bystanders, Box::new(bystanders::Bystanders::new(plan, cluster, journal))),
         (Feature::Collections, Box::new(collections::Collections::new(plan, cluster, client))),
         (Feature::Carts, Box::new(carts::Carts::new(plan, cluster, client))),
@@ -89,6 +90,7 @@ pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client, journal: &
         (Feature::OrderedWrites, Box::new(pipelines::Pipelines::new(plan, cluster))),
         (Feature::LargeValues, Box::new(large_values::LargeValues::new(plan, cluster, client))),
         (Feature::Quotas, Box::new(quotas::Quotas::new(plan, client, journal))),
+        (Feature::Ranges, Box::new(ranges::Ranges::new(plan, client, journal))),
         (Feature::Ledger, Box::new(ledger::Ledger::new(plan, cluster, client, journal))),
         (Feature::Queue, Box::new(queue::Queue::new(plan, cluster, journal))),
         (Feature::Databases, Box::new(databases::Databases::new(plan, cluster))),
