@@ -11,6 +11,7 @@ use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_placement::layout::Change;
 use dynamomini_wire::examine::ReportScope;
+use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup, address, node};
@@ -78,15 +79,18 @@ async fn round_trips(client: &Client) -> f64 {
 }
 
 /// Connects a client that is on the host of one node, and as far from the other nodes as that node is.
-async fn client_next_to(cluster: &Cluster, number: usize, name: &str) -> Client {
+async fn client_next_to(cluster: &Cluster, number: usize) -> Client {
     let host = address(110 + number).ip();
     cluster.network.set_both(host, address(number).ip(), |link| link.latency = Duration::ZERO);
-    let client = cluster.client(10 + number).await.in_namespace(namespace(name));
-    // The client connects to the owners, and learns which of them is near.
+    cluster.client(10 + number).await
+}
+
+/// Like [`round_trips`], once the client has connected to the nodes and has learned which of them is near.
+async fn steady_round_trips(client: &Client) -> f64 {
     for _ in 0..3 {
-        round_trips(&client).await;
+        round_trips(client).await;
     }
-    client
+    round_trips(client).await
 }
 
 /// The keys include deleted and expired ones, and some that sort after the reserved keys of an atomic namespace.
@@ -144,23 +148,24 @@ fn page_takes_one_round_trip_between_the_nodes() {
     simulate(2, 0.0, |simulation| async move {
         let cluster = start(simulation, 5, Setup::default()).await;
         let admin = cluster.client(1).await;
+        let clients = join_all((1..=5).map(|number| client_next_to(&cluster, number))).await;
         for (name, atomic) in [("grouped", false), ("atomic", true)] {
             let client = create(&admin, name, atomic).await;
             fill(&client, ORDERS, 50).await;
             sleep(Duration::from_secs(1)).await;
             let owners = owners(&client, &namespace(name), ORDERS);
-            for number in 1..=5 {
-                let taken = round_trips(&client_next_to(&cluster, number, name).await).await;
+            for (number, client) in (1..).zip(&clients) {
+                let taken = steady_round_trips(&client.in_namespace(namespace(name))).await;
                 let allowed = if owners.contains(&number) { 1.3 } else { 2.3 };
                 assert!(taken <= allowed, "{name}: {taken} round trips next to n{number}; the owners are {owners:?}");
             }
         }
 
-        // Without groups, all nodes are asked at once.
+        // Without groups, all nodes are asked at once. One of the round trips is that of the client.
         fill(&admin, ORDERS, 50).await;
         sleep(Duration::from_secs(1)).await;
-        let taken = round_trips(&client_next_to(&cluster, 1, Namespace::DEFAULT).await).await;
-        assert!(taken <= 1.3, "{taken} round trips across all partitions");
+        let taken = steady_round_trips(&admin).await;
+        assert!(taken <= 2.3, "{taken} round trips across all partitions");
     });
 }
 
