@@ -35,6 +35,7 @@
 //! | Read, write, scan and watch strings, bytes or serde types | [`Typed`](client::Typed) |
 //! | Change a value that can be merged | [`Typed::update`](client::Typed::update), [`OrMap`](client::OrMap) |
 //! | Change any other value | [`Typed::compare_and_update`](client::Typed::compare_and_update) |
+//! | Change several keys together | [`Client::transaction`](client::Client::transaction), [`Client::commit`](client::Client::commit) |
 //! | Count | [`Client::incr`](client::Client::incr) |
 //! | Work with siblings, causal contexts and conditions | [`Client::get`](client::Client::get), [`Client::put`](client::Client::put) |
 //! | Read your own writes on any node | [`Session`](client::Session) |

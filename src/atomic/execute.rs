@@ -63,6 +63,7 @@ impl Environment {
             | Transaction::Get(_)
             | Transaction::Put(..)
             | Transaction::Evict(..)
+            | Transaction::Native(_)
             | Transaction::Expire(_)
             | Transaction::Flush
                 if self.draft.lock().batch.header.restore().is_some() =>
@@ -78,7 +79,8 @@ impl Environment {
                 self.interpret(|interpreter| interpreter.transact(inputs)).transpose()?.map(Blob).map(Output::Reply)
             }
             Transaction::KeyCommand(key, command) => self.key_command(key, command, seed),
-            Transaction::Get(key) => self.get(key),
+            Transaction::Get(key) => self.get(key).map(Output::Entry),
+            Transaction::Native(request) => self.transact(request),
             Transaction::Put(key, write) => self.put(key, write, false),
             Transaction::Evict(key, write) => self.put(key, write, true),
             Transaction::Expire(key) => {
@@ -154,7 +156,7 @@ impl Environment {
     /// Runs a command that started before its node knew that the namespace is atomic, or that has keys in several
     /// namespaces.
     fn key_command(&self, key: &Blob, command: &KeyCommand, seed: u64) -> Outcome {
-        let Output::Entry(entry) = self.get(key)? else { return Ok(Output::Done) };
+        let entry = self.get(key)?;
         if command.watch.as_ref().is_some_and(|watch| watch.context.context.count(Actor::ATOMIC) != entry.version) {
             return Err(ServeError::Condition("the watched key has changed".to_owned()));
         }
@@ -181,11 +183,11 @@ impl Environment {
     }
 
     /// Reads a key. A paged collection is returned as one value.
-    fn get(&self, key: &Blob) -> Outcome {
+    pub(super) fn get(&self, key: &Blob) -> Result<Entry, ServeError> {
         check_key(key)?;
         let header = self.draft.get(key).and_then(|live| collections::Header::decode(&live.value));
         let entry = self.draft.lock().entry(key);
-        let Some(header) = header else { return Ok(Output::Entry(entry)) };
+        let Some(header) = header else { return Ok(entry) };
 
         let too_large = |error| {
             ServeError::Limit(format!("{error}; read it in parts, with commands such as LRANGE or HSCAN").into())
@@ -195,15 +197,13 @@ impl Environment {
         }
         self.draft.begin_command(false);
         let value = EncodedValue::open(header, key.0.clone(), self.draft.clone()).read().encode().map_err(too_large)?;
-        Ok(Output::Entry(Entry { value: Some(Blob(value)), ..entry }))
+        Ok(Entry { value: Some(Blob(value)), ..entry })
     }
 
     /// Applies a native client's write, unless another attempt of it has been decided.
     fn put(&self, key: &Blob, write: &Write, is_eviction: bool) -> Outcome {
         check_key(key)?;
-        if write.value.as_ref().is_some_and(|value| collections::Header::decode(value).is_some()) {
-            return Err(ServeError::Invalid("the value is the header of a paged collection".to_owned()));
-        }
+        check_not_header(write.value.as_ref())?;
 
         // The client may have sent the write to several nodes, so the session of the bundle does not identify it.
         let draft = &mut *self.draft.lock();
@@ -355,8 +355,16 @@ impl Environment {
     }
 }
 
+/// Rejects a client's value that would give its key the pages of a collection.
+pub(super) fn check_not_header(value: Option<&Blob>) -> Result<(), ServeError> {
+    if value.is_some_and(|value| collections::Header::decode(value).is_some()) {
+        return Err(ServeError::Invalid("the value is the header of a paged collection".to_owned()));
+    }
+    Ok(())
+}
+
 /// Writes a whole value with the keyspace events of `SET` or `DEL`, and returns the key's new version.
-fn replace(draft: &mut DraftState, key: &Blob, value: Option<LiveValue>, request: Option<RequestId>) -> u64 {
+pub(super) fn replace(draft: &mut DraftState, key: &Blob, value: Option<LiveValue>, request: Option<RequestId>) -> u64 {
     let Some(LiveValue { expires_at, .. }) = value else {
         if draft.batch.notifications.event_flags.publishes(EventFlag::Generic) && draft.header(key).value.is_some() {
             draft.batch.notify(EventFlag::Generic, "del", key);

@@ -14,7 +14,8 @@
 //! 4. `storage` later stores the changes as ordinary records. It reads them from a majority, or from the local store
 //!    as far as `completeness` allows.
 //!
-//! `native`, `backup` and `load` turn other requests into transactions. `before_images` keeps the old values that
+//! `native`, `backup` and `load` turn other requests into transactions. `transact` runs the transactions of native
+//! clients, and `client_replies` deduplicates their retries. `before_images` keeps the old values that
 //! backups read, and `leases` has the steps of restores and imports. `space` protects owners that are full,
 //! `eviction` shrinks caches, `memory` reserves the memory of a batch, and `sweep` deletes unused internal records.
 //! `flushing` completes a `FLUSHDB` of many keys, and `expire` deletes expired keys for their keyspace events.
@@ -22,6 +23,7 @@
 mod backup;
 mod batch;
 mod before_images;
+mod client_replies;
 mod completeness;
 mod deferral;
 mod delivery;
@@ -53,6 +55,7 @@ mod storage;
 mod sweep;
 #[cfg(test)]
 mod tests;
+mod transact;
 mod waiters;
 
 use std::sync::Arc;

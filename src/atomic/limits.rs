@@ -29,4 +29,8 @@ pub const ATOMIC_LOAD_LEASE: Duration = Duration::from_secs(600);
 pub const ATOMIC_LEASES_MAX: usize = 64;
 
 const _: () = assert!(2 * VALUE_MAX < ATOMIC_CHANGED_BYTES_MAX, "a transaction must be able to swap two values");
+const _: () = assert!(
+    TRANSACTION_BYTES_MAX + TRANSACTION_KEYS_MAX * ATOMIC_KEY_OVERHEAD < ATOMIC_CHANGED_BYTES_MAX,
+    "every valid native transaction must fit into a batch"
+);
 const _: () = assert!(2 * ATOMIC_CHANGED_BYTES_MAX < RECORD_MAX, "a batch must fit into the register");

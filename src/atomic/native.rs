@@ -1,4 +1,4 @@
-//! Serves the requests that ordinary namespaces have too, by turning them into transactions.
+//! Serves the requests of native clients, and those that ordinary namespaces have too, by turning them into transactions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,21 +7,23 @@ use dynamomini_coordinator::get::{collect_within_limit, to_get_result};
 use dynamomini_coordinator::key_write::KeyWrite;
 use dynamomini_coordinator::put_context::{ClientPut, PutContext, PutSettings};
 use dynamomini_coordinator::scope::{OwnedScope, Respond};
-use dynamomini_coordinator::{check_not_recreated, keyspace};
+use dynamomini_coordinator::{check_not_recreated, check_owners_are_upgraded, keyspace};
 use dynamomini_model::types::{ConflictPolicy, Namespace};
 use dynamomini_model::version::{Actor, Context, Dot};
 use dynamomini_wire::atomic::{Output, Transaction};
+use dynamomini_wire::blob;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::consensus::{Applied, Operation, Submission};
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::rpc::{GetRequest, KeyContext, KeyRead, PutAck};
+use dynamomini_wire::transact::{TransactReply, TransactRequest, not_atomic};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use tokio::time::Instant;
 
 use crate::limits;
 use crate::sessions::AtomicNamespaces;
-use crate::storage::state_of;
+use crate::storage::{state_of, unapplied};
 
 /// The number of a request's keys that are read concurrently.
 const CONCURRENT_READS: usize = 64;
@@ -113,6 +115,49 @@ impl AtomicNamespaces {
                 request.finish(index, ack);
             }
         });
+    }
+
+    /// Runs the transaction of a native client.
+    pub fn transact(
+        self: &Arc<Self>,
+        request: TransactRequest,
+        scope: OwnedScope,
+        respond: impl Respond<TransactReply>,
+    ) {
+        if let Err(error) = self.check_transaction(&request, &scope) {
+            return respond(Err(error), &scope);
+        }
+        let coordinator = self.coordinator();
+        coordinator.meters.gets.count(request.reads().len());
+        coordinator.meters.puts.count(request.changes().len());
+
+        let namespace = request.namespace.clone();
+        let is_write = request.is_write();
+        let transaction = Transaction::Native(Arc::new(request));
+        let outcome = self.submit_for(scope.trace.0, &namespace, transaction, scope.deadline, Duration::ZERO);
+        coordinator.env.spawn("transact", async move {
+            let reply = match outcome.await {
+                Ok(Output::Reply(reply)) => blob::decode(&reply.0).map_err(|_| unexpected_output()),
+                Ok(_) => Err(unexpected_output()),
+                Err(error) if is_write => Err(error),
+                Err(error) => Err(unapplied(error)),
+            };
+            respond(reply, &scope);
+        });
+    }
+
+    fn check_transaction(&self, request: &TransactRequest, scope: &OwnedScope) -> Result<(), ServeError> {
+        let coordinator = self.coordinator();
+        let view = coordinator.view();
+        let namespace = &request.namespace;
+        keyspace(&view, namespace)?;
+        if !self.serves(&view, namespace) {
+            return Err(not_atomic(namespace));
+        }
+        request.validate()?;
+        check_not_recreated(coordinator, &view, namespace, scope.borrow())?;
+        // Any owner may become the sequencer. One that cannot decode a bundle would fail the other clients in it too.
+        check_owners_are_upgraded(coordinator, &view, namespace, request.keys().next().map_or(&[], |key| key))
     }
 
     /// Runs a command that was encoded for an ordinary namespace.

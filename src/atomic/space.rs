@@ -178,6 +178,7 @@ pub(super) async fn wait_for_evictions(coordinator: &Coordinator, place: &Place,
     let may_add = |(transaction, _): &(Transaction, u64)| match transaction {
         Transaction::Commands { may_write, .. } => *may_write,
         Transaction::Put(_, write) => write.value.is_some(),
+        Transaction::Native(request) => request.changes().iter().any(|change| change.value.is_some()),
         other => matches!(other, Transaction::KeyCommand(..)),
     };
     if !is_behind() || bundle.wait.is_some() || !bundle.transactions.iter().any(may_add) {

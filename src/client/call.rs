@@ -447,12 +447,10 @@ impl<'a> OperationDriver<'a> {
     fn send(&mut self, target: Arc<Target>, reason: AttemptReason, (mut request, sent): (Request, SentItems)) {
         let ttls = TtlAdjuster::for_request(&request, self.called_at, self.order.view());
         let is_repeated = !self.race.is_empty() || self.failures.may_have_applied;
-        if let Some(put) = request.as_write_mut() {
-            // Only the retry flag shows whether any item of a batch may have been applied.
-            let step = u8::from(is_repeated || put.retry);
-            self.attempt_number = self.attempt_number.and_then(|number| number.checked_add(step));
-            put.attempt = self.attempt_number;
-        }
+        // Only the retry flag shows whether any item of a batch may have been applied.
+        let step = u8::from(is_repeated || request.as_write().is_some_and(|put| put.retry));
+        self.attempt_number = self.attempt_number.and_then(|number| number.checked_add(step));
+        request.set_attempt(self.attempt_number);
         self.routes().meter.attempts.increment();
         self.race.start(
             Attempt::new(target, reason, sent, is_repeated, self.attempt_number, self.routes().now_us()),
@@ -518,7 +516,7 @@ impl<'a> OperationDriver<'a> {
             Some(_) => AttemptOrder::Superseded,
             None => AttemptOrder::Unordered,
         };
-        let is_inconclusive = order == AttemptOrder::Superseded && has_failed_condition(&reply);
+        let is_inconclusive = order == AttemptOrder::Superseded && reply.depends_on_later_attempts();
         let result = operation.on_reply(&attempt.sent, order, reply);
         if let Ok(Some(error)) = &result
             && let Some(delay) = error.retry_after()
@@ -772,11 +770,6 @@ impl<'a> OperationDriver<'a> {
         }
         std::mem::take(&mut self.failures).give_up(timed_out)
     }
-}
-
-fn has_failed_condition(reply: &Reply) -> bool {
-    let Reply::Put(outcomes) = reply else { return false };
-    outcomes.iter().any(|outcome| matches!(outcome, Err(ServeError::Condition(_))))
 }
 
 /// The failures of the attempts so far.

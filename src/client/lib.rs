@@ -29,6 +29,7 @@
 //! |---|---|
 //! | [`Typed`] | Reads, writes, [updates](Typed::update), batches, scans and watches of values of one type |
 //! | [`Client`] | Connecting, [counters](Client::incr), administration, and siblings, contexts and [conditions](Client::put) |
+//! | [`Transaction`], [`AtomicWrite`] | Reading and changing [several keys together](Client::transaction) in an atomic namespace |
 //! | [`Session`] | Read-your-writes and monotonic reads where quorums do not provide them |
 //!
 //! A client is cheap to clone, and any of its futures may be dropped at any time.
@@ -88,6 +89,7 @@ mod load;
 mod members;
 mod merge;
 mod metrics;
+mod once;
 mod order;
 mod race;
 mod range;
@@ -136,6 +138,7 @@ pub use set::{BatchSet, SetOptions};
 use tokio::time::Instant;
 #[cfg(feature = "json")]
 pub use typed::Json;
+pub use typed::{AtomicWrite, Transaction};
 pub use typed::{BoxError, Codec, Raw, Typed, TypedChange, TypedError, TypedScan, TypedWatch, Utf8};
 pub use value::{CausalContext, Found, GetOptions, PutOptions, Several, Sibling, Written};
 pub use watch::{Change, Resume, Watch, WatchOptions};

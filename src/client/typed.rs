@@ -1,11 +1,13 @@
 //! [`Typed`], the handle that takes borrowed keys and converts values with a codec.
 
 mod codec;
+mod commit;
 mod error;
 mod incr;
 mod queue;
 mod range;
 mod stream;
+mod transaction;
 mod update;
 
 use std::borrow::Borrow;
@@ -18,9 +20,11 @@ use bytes::Bytes;
 #[cfg(feature = "json")]
 pub use self::codec::Json;
 pub use self::codec::{Codec, Raw, Utf8};
+pub use self::commit::AtomicWrite;
 pub use self::error::{BoxError, TypedError};
 pub(crate) use self::queue::UpdateQueues;
 pub use self::stream::{TypedChange, TypedScan, TypedWatch};
+pub use self::transaction::Transaction;
 use crate::call::unexpected;
 use crate::merge::{Merge, UpdateId};
 use crate::{BatchSet, Client, Found, GetOptions, SetOptions, Sibling};

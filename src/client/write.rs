@@ -209,7 +209,7 @@ impl Client {
         PutItem { key: Blob(key), value: value.map(Blob), context: context.0, request, ttl, condition }
     }
 
-    fn next_request_id(&self) -> RequestId {
+    pub(super) fn next_request_id(&self) -> RequestId {
         RequestId { client: self.inner.client_id, sequence: self.inner.sequence.fetch_add(1, Ordering::Relaxed) }
     }
 }

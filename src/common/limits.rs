@@ -101,6 +101,10 @@ pub const ATOMIC_CHANGED_BYTES_MAX: usize = 20 * 1024 * 1024;
 pub const ATOMIC_KEY_OVERHEAD: usize = 64;
 /// Maximum total size of the keys and values in a multi-put.
 pub const BATCH_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Maximum number of conditions in a native transaction, and of the keys that one of its requests reads or writes.
+pub const TRANSACTION_KEYS_MAX: usize = BATCH_KEYS_MAX;
+/// Maximum total size of the keys and values in one request of a native transaction, and of the values in its reply.
+pub const TRANSACTION_BYTES_MAX: usize = BATCH_BYTES_MAX;
 /// Maximum number of keys in a scan page.
 pub const SCAN_PAGE_MAX: usize = 1_000;
 /// Size after which a scan page ends early.

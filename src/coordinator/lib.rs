@@ -118,6 +118,21 @@ pub fn check_not_recreated(
     Ok(())
 }
 
+/// Rejects a request that is new in protocol 6 if a connected owner of its key runs 0.5.0.
+pub fn check_owners_are_upgraded(
+    base: &NodeHandles,
+    view: &ClusterView,
+    namespace: &Namespace,
+    key: &[u8],
+) -> Result<(), ServeError> {
+    let owners = Owners::at(view, namespace, view.place(namespace, key).0);
+    let is_old = |node: &&NodeId| base.peer(**node).protocol().is_some_and(|protocol| protocol < 6);
+    match owners.read.iter().chain(owners.other).find(is_old) {
+        Some(node) => Err(ServeError::old_release(&format!("node {}", view.name_of(*node)))),
+        None => Ok(()),
+    }
+}
+
 pub fn recreated(namespace: &Namespace) -> ServeError {
     ServeError::Unavailable(format!("namespace {namespace} was dropped after the request was sent").into())
 }

@@ -1,5 +1,7 @@
 //! Authorizes requests by the caller's certificate. The network layer has already authenticated the caller.
 
+use std::collections::BTreeSet;
+
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::types::{Namespace, NodeName};
@@ -10,6 +12,7 @@ use dynamomini_wire::error::ServeError;
 use dynamomini_wire::layout::{LayoutRequest, Update};
 use dynamomini_wire::properties::{Callers, GROUPS_PROTOCOL};
 use dynamomini_wire::rpc::Request;
+use dynamomini_wire::transact::TransactRequest;
 
 /// Rejects a request that the caller's certificate does not allow.
 pub(crate) fn check(base: &NodeHandles, from: &Identity, request: &Request) -> Result<(), ServeError> {
@@ -65,6 +68,9 @@ pub(crate) fn check(base: &NodeHandles, from: &Identity, request: &Request) -> R
         (Callers::Granted, Request::Get(get)) => {
             get.keys.iter().try_for_each(|key| require(Permission::Get, &get.namespace, key))
         }
+        (Callers::Granted, Request::Transact(request)) => {
+            permissions_of(request).try_for_each(|(permission, key)| require(permission, &request.namespace, key))
+        }
         (Callers::Granted, Request::DirectGet(get)) => require(Permission::Get, &get.namespace, &get.key),
         (Callers::Granted, Request::Duplicates(get)) => require(Permission::Get, &get.namespace, &get.key),
         (Callers::Granted, Request::Scan(scan)) => require_scan(&scan.namespace, &scan.prefix),
@@ -75,6 +81,20 @@ pub(crate) fn check(base: &NodeHandles, from: &Identity, request: &Request) -> R
         (Callers::Granted | Callers::Admins, _) => forbidden("an administrator"),
         (Callers::Members, _) => forbidden("a node of the cluster"),
     }
+}
+
+/// Iterates over the permissions that a transaction needs. As in a single write, the grant to change a key also covers a
+/// condition on it.
+fn permissions_of(request: &TransactRequest) -> impl Iterator<Item = (Permission, &[u8])> {
+    let changes = request.changes().iter().map(|change| {
+        let permission = if change.value.is_some() { Permission::Put } else { Permission::Delete };
+        (permission, &change.key[..])
+    });
+    let changed: BTreeSet<&[u8]> = changes.clone().map(|(_, key)| key).collect();
+    let checked =
+        request.conditions.iter().map(|condition| &condition.key[..]).filter(move |key| !changed.contains(key));
+    let read = request.reads().iter().map(|key| &key[..]);
+    changes.chain(checked.chain(read).map(|key| (Permission::Get, key)))
 }
 
 /// Rejects a command if the Redis client that sent it may not read the key. Any further permissions depend on what the

@@ -1,6 +1,7 @@
 //! The messages of atomic namespaces (see `docs/design/atomic.md`).
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +15,7 @@ use crate::consensus::{KeyCommand, Write};
 use crate::election::Term;
 use crate::error::ServeError;
 use crate::load::{Lease, LeaseState, LoadRecord, LoadStep, Restore};
+use crate::transact::TransactRequest;
 use crate::{blob, error};
 
 /// Transactions that a node sends to the sequencer of their namespace, which runs them in order.
@@ -179,6 +181,8 @@ pub enum Transaction {
     Expire(Blob),
     /// Like `Put`, for a delete whose keyspace event is `evicted`.
     Evict(Blob, Box<Write>),
+    /// Runs the transaction of a native client. Returns an encoded [reply](crate::transact::TransactReply).
+    Native(Arc<TransactRequest>),
 }
 
 impl Transaction {
@@ -202,6 +206,7 @@ impl Transaction {
     pub fn may_write(&self) -> bool {
         match self {
             Self::Commands { may_write, .. } => *may_write,
+            Self::Native(request) => request.is_write(),
             Self::KeyCommand(..) | Self::Put(..) | Self::Evict(..) | Self::StartSnapshot | Self::AcquireLease => true,
             Self::Get(_)
             | Self::Expire(_)
@@ -231,6 +236,7 @@ impl Transaction {
             | Self::GetBefore(bytes, _) => bytes.len(),
             Self::KeyCommand(key, command) => key.len() + command.encoded.len(),
             Self::Put(key, write) => key.len() + write.value.as_ref().map_or(0, |value| value.len()),
+            Self::Native(request) => request.size(),
             Self::Load(_, step) => step.records().iter().map(LoadRecord::size).sum(),
             Self::Clear { keys, .. } => keys.iter().map(|key| key.len()).sum(),
             Self::Flush

@@ -57,8 +57,8 @@ pub enum ServeError {
 
 fn describe_unavailable(reason: &Reason) -> String {
     match reason.code {
-        // Any other node would send the write to the same full owners.
-        Some(ErrorCode::StoreFull) => reason.to_string(),
+        // Any other node would send the request to the same owners.
+        Some(ErrorCode::StoreFull | ErrorCode::OldRelease) => reason.to_string(),
         _ => format!("{reason}; try another node"),
     }
 }
@@ -172,6 +172,12 @@ impl ServeError {
     pub fn transaction_out_of_memory() -> Self {
         let excess = "need more memory than the node can spare; split it, or raise the memory limit";
         Self::Limit(Reason::coded(ErrorCode::TransactionOutOfMemory, format!("{TRANSACTION_LIMIT} {excess}")))
+    }
+
+    /// Creates the error for a request that an owner with the previous release could not run.
+    pub fn old_release(owner: &str) -> Self {
+        let text = format!("{owner} runs a release that does not have this request yet, so upgrade it first");
+        Self::Unavailable(Reason::coded(ErrorCode::OldRelease, text))
     }
 
     /// Creates the error for a rate-limited request. `limit` describes the limit that was exceeded.

@@ -32,6 +32,8 @@ pub enum ErrorCode {
     OwnerDown,
     /// A transaction needs more memory than its sequencer has free.
     TransactionOutOfMemory,
+    /// An owner runs a release that does not have the request yet.
+    OldRelease,
 }
 
 impl ErrorCode {

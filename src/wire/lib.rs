@@ -39,3 +39,4 @@ pub mod script;
 pub mod status;
 pub mod sync;
 pub mod tasks;
+pub mod transact;

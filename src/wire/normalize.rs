@@ -12,6 +12,7 @@ use crate::data::{ExpiringPutRequest, PutRequest, RetryRequest, WriteMode};
 use crate::layout::LayoutRequest;
 use crate::replica::{ReplicaWrite, StorageKeyRef};
 use crate::rpc::Request;
+use crate::transact::{Action, TransactRequest};
 
 /// A request without the differences between the variants of one operation.
 #[derive(Debug, Clone, PartialEq)]
@@ -123,9 +124,25 @@ impl Request {
                 self,
                 Self::Submit(_)
                     | Self::Bundle(_)
+                    | Self::Transact(TransactRequest { action: Action::Write { .. }, .. })
                     | Self::Catalog(CatalogRequest::Change(_))
                     | Self::Layout(LayoutRequest::Change(_))
             )
+    }
+
+    /// Sets the [number](crate::consensus::Attempt::number) of a client's attempt, or `None` if the attempts are not
+    /// numbered or the numbers have run out.
+    pub fn set_attempt(&mut self, number: Option<u8>) {
+        match self {
+            Self::Transact(TransactRequest { action: Action::Write { is_retry, .. }, .. }) => {
+                *is_retry = number != Some(0);
+            }
+            request => {
+                if let Some(put) = request.as_write_mut() {
+                    put.attempt = number;
+                }
+            }
+        }
     }
 
     /// Converts a write into a retry whose first attempt was sent `age_ms` ago. Other requests are returned unchanged.

@@ -5,7 +5,7 @@ use dynamomini_common::labels;
 use dynamomini_model::types::{Namespace, TraceId};
 use dynamomini_placement::catalog::CatalogChange;
 
-use crate::atomic::Bundle;
+use crate::atomic::{Bundle, Transaction};
 use crate::backup::BackupRequest;
 use crate::catalog::CatalogRequest;
 use crate::consensus::{Applied, Operation, Submission};
@@ -14,6 +14,7 @@ use crate::examine::{ExamineRequest, ReportScope};
 use crate::layout::{LayoutRequest, Update};
 use crate::rpc::{ExpiringPutRequest, PagesRequest, Reply, Request, RetryRequest, Traced};
 use crate::tasks::TaskOrder;
+use crate::transact::TransactReply;
 
 /// The cost of a page of records, in keys. Reading adjacent records is cheaper than reading each separately.
 pub const PAGE_COST: usize = 32;
@@ -109,6 +110,10 @@ impl Request {
                 (RequestKind::Put, OwnershipChanges, Granted, put.items.len().max(1))
             }
             Self::Get(get) => (RequestKind::Get, OwnershipChanges, Granted, get.keys.len()),
+            Self::Transact(request) => {
+                let kind = if request.is_write() { RequestKind::Put } else { RequestKind::Get };
+                (kind, OwnershipChanges, Granted, request.key_count().max(1))
+            }
             Self::DirectGet(_) | Self::Duplicates(_) => (RequestKind::Get, OwnershipChanges, Granted, 1),
             Self::Scan(_) | Self::Count(_) | Self::Range(_) => {
                 (RequestKind::Scan, OwnershipChanges, Granted, PAGE_COST)
@@ -202,6 +207,12 @@ impl Request {
     pub fn protocol(&self) -> u8 {
         match self {
             Self::Examine(ExamineRequest::Report(_)) => 6,
+            Self::Transact(_) => 6,
+            Self::Bundle(bundle)
+                if bundle.transactions.iter().any(|(one, _)| matches!(one, Transaction::Native(_))) =>
+            {
+                6
+            }
             Self::Range(_) | Self::FetchRange(_) | Self::FetchPages(PagesRequest { with_values: true, .. }) => 6,
             Self::Catalog(CatalogRequest::Change(
                 CatalogChange::CreateNamespace { settings, .. } | CatalogChange::AlterNamespace { settings, .. },
@@ -244,6 +255,7 @@ impl Request {
             Self::Owner(query) => Some(&query.namespace),
             Self::Staged(request) => Some(&request.namespace),
             Self::Get(get) => Some(&get.namespace),
+            Self::Transact(request) => Some(&request.namespace),
             Self::DirectGet(get) => Some(&get.namespace),
             Self::Duplicates(request) => Some(&request.namespace),
             Self::Scan(scan) => Some(&scan.namespace),
@@ -288,7 +300,17 @@ impl Reply {
                 | Self::ReplicaRange(_)
                 | Self::SyncRecords(_)
                 | Self::Applied(Applied::Read(_))
+                | Self::Transact(TransactReply::Read(_))
         )
+    }
+
+    /// Checks whether the reply says that a write has changed nothing, which a later attempt of it may yet do.
+    pub fn depends_on_later_attempts(&self) -> bool {
+        match self {
+            Self::Put(outcomes) => outcomes.iter().any(|outcome| matches!(outcome, Err(ServeError::Condition(_)))),
+            Self::Transact(reply) => matches!(reply, TransactReply::Failed(_)),
+            _ => false,
+        }
     }
 
     /// Returns the error of the request as a whole, or the first per-key error.
@@ -351,6 +373,7 @@ impl Reply {
             | Self::StoreReserve(_)
             | Self::IsProgressing
             | Self::Owner(_)
+            | Self::Transact(_)
             | Self::Count(_)
             | Self::PartitionCounts(_)
             | Self::PartitionRoots(_)

@@ -45,6 +45,7 @@ use crate::sync::{
     RecordsPage, RecordsRequest, RepairProgress, RepairRequest, RootVerdict, SumsRequest, TreeId, TreeRoot,
 };
 use crate::tasks::{TasksReport, TasksRequest};
+use crate::transact::{TransactReply, TransactRequest};
 
 /// The envelope in which a request is sent, with its trace ID and the sender's layout version.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -240,6 +241,8 @@ pub enum Request {
     ClientKill(Box<KillFilter>),
     /// Peers only: report on the sequencer of an atomic namespace.
     Owner(OwnerQuery),
+    /// Check conditions in an atomic namespace, and then read or write several keys, in one step.
+    Transact(TransactRequest),
     /// Read the first keys of a range, in order.
     Range(RangeRequest),
     /// Peers only: return this replica's first records of a range.
@@ -365,6 +368,8 @@ pub enum Reply {
     ClientKill(usize),
     /// The response to [`Request::Owner`].
     Owner(OwnerReport),
+    /// The response to [`Request::Transact`].
+    Transact(TransactReply),
     /// The response to [`Request::Range`].
     Range(RangeReply),
     /// The response to [`Request::FetchRange`].

@@ -9,24 +9,27 @@ use dynamomini_transport::tls::ring_provider;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::fields;
 use dynamomini_wire::rpc::{KeyContext, KeyRead, PutAck, Reply, SiblingInfo};
+use dynamomini_wire::transact::{TransactReply, Versioned};
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{Connection, Endpoint};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
+use crate::atomic_cluster;
 use crate::processes::{Cluster, eventually};
 
 const PAGE: &str = include_str!("../../docs/reference/protocol.md");
 const ALPN: &str = "dynamomini/5";
 
-/// Returns the bytes of each `hex` block. A comment starts with `#`.
-fn examples() -> [Bytes; 5] {
+/// Returns the bytes of each `hex` block in the section with this heading. A comment starts with `#`.
+fn examples<const N: usize>(heading: &str) -> [Bytes; N] {
+    let section = PAGE.split("\n## ").find(|section| section.starts_with(heading)).unwrap();
     let parse = |block: &str| -> Bytes {
         let lines = block.split("```").next().unwrap().lines();
         let digits = lines.flat_map(|line| line.split('#').next().unwrap().split_whitespace());
         digits.map(|byte| u8::from_str_radix(byte, 16).unwrap()).collect()
     };
-    PAGE.split("```hex").skip(1).map(parse).collect::<Vec<_>>().try_into().unwrap()
+    section.split("```hex").skip(1).map(parse).collect::<Vec<_>>().try_into().unwrap()
 }
 
 /// Checks the header of a reply, and decodes its body.
@@ -36,7 +39,7 @@ fn decode(mut frame: Bytes, id: u64) -> Reply {
     fields::decode(&frame).unwrap()
 }
 
-async fn connect(cluster: &Cluster) -> Connection {
+async fn connect(cluster: &Cluster, alpn: &str) -> Connection {
     let files = cluster.admin_tls_files();
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(files.ca).unwrap()).unwrap();
@@ -47,7 +50,7 @@ async fn connect(cluster: &Cluster) -> Connection {
         .with_root_certificates(roots)
         .with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(files.key).unwrap())
         .unwrap();
-    tls.alpn_protocols = vec![ALPN.into()];
+    tls.alpn_protocols = vec![alpn.into()];
 
     let config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
     let endpoint = Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -63,7 +66,7 @@ async fn exchange(connection: &Connection, request: &[u8], id: u64) -> Reply {
 
 #[test]
 fn example_replies_decode() {
-    let [_, put_reply, _, get_reply, _] = examples();
+    let [_, put_reply, _, get_reply, _] = examples("Examples");
     let dot = Dot { actor: Actor { node: NodeId(5), epoch: Epoch(6) }, counter: 1 };
     let context = KeyContext {
         position: 99,
@@ -78,10 +81,10 @@ fn example_replies_decode() {
 #[tokio::test]
 async fn example_requests_are_served() {
     assert!(PAGE.contains(&format!("`{ALPN}`")));
-    let [put, _, get, _, delete] = examples();
+    let [put, _, get, _, delete] = examples("Examples");
     let cluster = Cluster::start(&["--storage", "memory"]).await;
     let library = cluster.client().await.strings();
-    let connection = connect(&cluster).await;
+    let connection = connect(&cluster, ALPN).await;
     eventually("the cluster accepts writes", async || library.set("ready", "yes").await.is_ok()).await;
 
     let reply = exchange(&connection, &put, 1).await;
@@ -94,4 +97,25 @@ async fn example_requests_are_served() {
     let reply = exchange(&connection, &delete, 3).await;
     assert!(matches!(&reply, Reply::Put(results) if matches!(results[..], [Ok(_)])), "{reply:?}");
     assert_eq!(library.get("cart").await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn example_transactions_are_served() {
+    let [write, write_reply, read, read_reply] = examples("Transactions");
+    let cluster = atomic_cluster::start("memory", "1", &[]).await;
+    let library = cluster.client().await;
+    let connection = connect(&cluster, "dynamomini/6").await;
+    eventually("the cluster accepts writes", async || library.set("cart", "tea").await.is_ok()).await;
+
+    assert_eq!(decode(write_reply, 4), Reply::Transact(TransactReply::Committed));
+    for _ in 0..2 {
+        assert_eq!(exchange(&connection, &write, 4).await, Reply::Transact(TransactReply::Committed));
+    }
+
+    let found = |version| {
+        Reply::Transact(TransactReply::Read(vec![Some(Versioned { value: Blob::copy(b"tea"), version }), None]))
+    };
+    assert_eq!(decode(read_reply, 5), found(9));
+    let version = library.get("order").await.unwrap().siblings[0].dot.counter;
+    assert_eq!(exchange(&connection, &read, 5).await, found(version));
 }

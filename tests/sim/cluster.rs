@@ -800,8 +800,9 @@ impl Cluster {
         Endpoint::bind(BindConfig { socket, material, provider, keys, settings }, env).unwrap()
     }
 
-    fn material(&self, uri: &str) -> TlsMaterial {
-        self.load_material(&self.authority.issue(&[uri]), uri)
+    /// Issues a certificate with these URIs, which are separated by spaces.
+    fn material(&self, uris: &str) -> TlsMaterial {
+        self.load_material(&self.authority.issue(&Vec::from_iter(uris.split(' '))), uris)
     }
 
     /// Builds the TLS material for a certificate that the cluster's CA has issued. `uri` only seeds the crypto
@@ -828,10 +829,14 @@ impl Cluster {
 
     /// Returns the builder of a client on host `100 + number`.
     pub(crate) fn builder(&self, number: usize) -> ClientBuilder {
-        let uri = format!("dynamomini://admin/c{number}");
-        let env = self.simulation.world(&uri, 1).env();
-        let endpoint = self.endpoint(&env, &uri, address(100 + number));
-        let builder = Client::builder(self.material(&uri)).on(endpoint, env);
+        self.builder_as(number, &format!("dynamomini://admin/c{number}"))
+    }
+
+    /// Like [`Self::builder`], with these URIs in the certificate.
+    pub(crate) fn builder_as(&self, number: usize, uris: &str) -> ClientBuilder {
+        let env = self.simulation.world(uris, 1).env();
+        let endpoint = self.endpoint(&env, uris, address(100 + number));
+        let builder = Client::builder(self.material(uris)).on(endpoint, env);
         let seeds = (1..=self.info.members.len()).step_by(self.info.members.len().div_ceil(NODES_MAX));
         seeds.fold(builder, |builder, number| builder.node(address(number).to_string()))
     }

@@ -57,6 +57,12 @@ pub enum TypedError {
         /// The closure's error.
         cause: BoxError,
     },
+    /// A condition of a transaction did not hold, so nothing was written.
+    #[error("the transaction was not applied, because the condition on key {:?} failed", String::from_utf8_lossy(.key))]
+    ConditionFailed {
+        /// The key of the first condition that failed.
+        key: Bytes,
+    },
     /// An update waited for other updates of the key, or conflicted with them, until its deadline. Nothing was written.
     #[error(
         "the update of key {:?} was not applied, because other updates kept the key busy until the deadline",
@@ -78,6 +84,7 @@ impl TypedError {
             | Self::Encode { .. }
             | Self::Siblings { .. }
             | Self::Resolve { .. }
+            | Self::ConditionFailed { .. }
             | Self::Aborted { .. } => false,
         }
     }

@@ -101,6 +101,7 @@ impl Receipt {
             Reply::Get(outcomes) => outcomes.iter().flatten().map(values).sum(),
             Reply::DirectRead(direct) => direct.read.as_ref().map_or(0, values),
             Reply::Duplicates(duplicates) => duplicates.read.as_ref().map_or(0, values),
+            Reply::Transact(reply) => reply.size(),
             Reply::Scan(page) => items(&page.items),
             Reply::Range(page) => items(&page.items),
             Reply::Changes(changes) => items(&changes.items),

@@ -85,7 +85,8 @@ impl Serve {
         traced: &Traced,
     ) -> Option<(AdmittedRequest, Result<OwnedScope, ServeError>)> {
         let request = &traced.request;
-        let is_coordinated = matches!(request, Request::Get(_) | Request::Submit(_)) || request.as_write().is_some();
+        let is_coordinated = matches!(request, Request::Get(_) | Request::Submit(_) | Request::Transact(_))
+            || request.as_write().is_some();
         if !is_coordinated || self.may_be_outdated(&caller, traced) || abbreviation::is_abbreviated(&self.0, request) {
             return None;
         }

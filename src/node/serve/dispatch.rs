@@ -40,7 +40,7 @@ impl Serve {
         let view = self.0.view();
         let namespace = match &request {
             Normalized::Write(write) => Some(&write.put.namespace),
-            Normalized::Other(Request::Get(get)) => Some(&get.namespace),
+            Normalized::Other(request @ (Request::Get(_) | Request::Transact(_))) => request.namespace(),
             Normalized::Other(Request::Submit(submission)) if sender.is_none() => Some(&submission.namespace),
             _ => None,
         };
@@ -70,6 +70,10 @@ impl Serve {
                 Some(atomic) => atomic.get(get, scope, timed(Stage::GetQuorum, reply_with(Reply::Get, respond))),
                 None => dynamomini_coordinator::get(coordinator, get, scope, reply_with(Reply::Get, respond)),
             },
+            Normalized::Other(Request::Transact(request)) => {
+                let stage = if request.is_write() { Stage::PutQuorum } else { Stage::GetQuorum };
+                self.0.atomic.transact(request, scope, timed(stage, reply_with(Reply::Transact, respond)));
+            }
             // An operation from another node bypasses the sequencer. It began before the namespace became atomic.
             Normalized::Other(Request::Submit(submission)) => {
                 let respond = timed(Stage::PutQuorum, reply_with(Reply::Applied, respond));
@@ -98,7 +102,8 @@ impl Serve {
         let core = &self.0;
         let from = caller.identity;
         let request = match request.normalize() {
-            request @ (Normalized::Write(_) | Normalized::Other(Request::Get(_) | Request::Submit(_))) => {
+            request @ (Normalized::Write(_)
+            | Normalized::Other(Request::Get(_) | Request::Submit(_) | Request::Transact(_))) => {
                 return scope.wait_for(|scope, respond| self.start(caller, request, scope, respond)).await;
             }
             Normalized::Merge { writes, traces, reports_uncovered } => {

@@ -104,6 +104,7 @@ fn estimated_size(reply: &Reply) -> usize {
         }
         Reply::Applied(Applied::Read(Some(record))) => record.len(),
         Reply::Bundle(reply) => reply.size(),
+        Reply::Transact(reply) => reply.size(),
         _ => 0,
     };
     OVERHEAD + values

@@ -280,6 +280,8 @@ fn check_atomic_limits() {
                 "Values that the commands of one transaction write in total",
                 size(usize::try_from(dynamomini_atomic::limits::ATOMIC_WRITTEN_BYTES_MAX).unwrap()),
             ),
+            ("Keys that a native transaction checks or reads, and that it writes", count(limits::TRANSACTION_KEYS_MAX)),
+            ("Keys and values in one request or reply of a native transaction", size(limits::TRANSACTION_BYTES_MAX)),
             ("Transactions that wait on one node", count(dynamomini_atomic::limits::ATOMIC_QUEUED_MAX)),
             ("Blocked clients", count(dynamomini_atomic::limits::ATOMIC_WAITERS_MAX)),
             ("Concurrent backups and exports", count(dynamomini_atomic::limits::ATOMIC_SNAPSHOTS_MAX)),

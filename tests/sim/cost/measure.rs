@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{
-    Client, ClientError, GetOptions, KeyRange, OrMap, PutOptions, RangeOptions, ScanOptions, SetOptions, WatchOptions,
+    AtomicWrite, Client, ClientError, GetOptions, KeyRange, OrMap, PutOptions, RangeOptions, ScanOptions, SetOptions, WatchOptions,
 };
 use dynamomini::types::{Consistency, Namespace};
 use tokio::time::{Instant, sleep};
@@ -167,6 +167,20 @@ async fn run_native(client: &Client, operation: &str) -> Result<(), ClientError>
         "multi_set" => {
             let results = client.multi_set([("text", "hello"), ("new", "1")]).await;
             results.into_iter().try_for_each(|result| result.map(drop))
+        }
+        "commit" => {
+            client.commit(AtomicWrite::new().set("text", "hello").set("number", "1").remove("new")).await.unwrap();
+            Ok(())
+        }
+        "transaction" => {
+            let strings = client.strings();
+            let copy = client.transaction(async |tx| {
+                let text = tx.get(&strings, "text").await?.unwrap();
+                tx.remove("new");
+                tx.set(&strings, "text", &text)
+            });
+            copy.await.unwrap();
+            Ok(())
         }
         "scan" | "scan_keys" => {
             let keys_only = operation == "scan_keys";

@@ -9,6 +9,7 @@ mod events;
 mod expiry;
 mod listing;
 mod locks;
+mod native_transactions;
 mod pipelines;
 mod ranges;
 mod redis_errors;

@@ -28,6 +28,8 @@ pub(super) enum Situation {
     /// The cluster had fewer nodes than replicas.
     MissingReplicas,
     TransactionOnSeveralKeys,
+    /// A native transaction has committed in a run after a conflict.
+    RepeatedNativeTransaction,
     Snapshot,
     BlockingPop,
     WriteDuringRestore,
@@ -110,6 +112,7 @@ impl Summary {
                 Situation::ReadAfterMessage,
                 Situation::SubscriberDisconnected,
                 Situation::TransactionOnSeveralKeys,
+                Situation::RepeatedNativeTransaction,
                 Situation::Snapshot,
                 Situation::BlockingPop,
                 Situation::WriteDuringRestore,

@@ -1,5 +1,8 @@
-//! Clients append to several lists of an atomic namespace and read them, in transactions, scripts, pipelines and
-//! backups. The history must be strictly serializable. In some runs, the namespace becomes atomic while they do so.
+//! Clients append to several lists of an atomic namespace and read them, in Redis transactions, scripts, pipelines,
+//! native transactions and backups. The history must be strictly serializable. In some runs, the namespace becomes atomic
+//! while they do so.
+
+mod native;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -32,6 +35,7 @@ use crate::world::Simulation;
 
 const KEYS: usize = 4;
 const CLIENTS: usize = 4;
+const NATIVE_CLIENTS: usize = 2;
 /// Runs commands whose arguments are separated by commas. It has tabs because spaces would separate arguments.
 const SCRIPT: &str = "local\treplies={}\tfor\tindex,line\tin\tipairs(ARGV)\tdo\tlocal\tcommand={}\t\
                       for\tword\tin\tstring.gmatch(line,'[^,]+')\tdo\ttable.insert(command,word)\tend\t\
@@ -282,6 +286,11 @@ impl Application for Ledger {
             let mut rng = round.rng(&format!("ledger {number}"));
             round.drive(&format!("bursts of ledger {number}"), async || this.transact(&mut rng).await).await;
         });
+        let native_writers = (0..NATIVE_CLIENTS).map(async move |number| {
+            let mut rng = round.rng(&format!("native ledger {number}"));
+            let bursts = format!("bursts of native ledger {number}");
+            round.drive(&bursts, async || this.transact_natively(&mut rng).await).await;
+        });
         let reader = async move {
             let mut rng = round.rng("ledger reader");
             while round.next_burst(&mut rng).await {
@@ -297,7 +306,7 @@ impl Application for Ledger {
         let administrator = async move {
             if this.converts && round.index == 0 { convert(&this.client, round, LEDGER).await } else { Ok(()) }
         };
-        Box::pin(async move { tokio::join!(administrator, join_all(writers), reader).0 })
+        Box::pin(async move { tokio::join!(administrator, join_all(writers), join_all(native_writers), reader).0 })
     }
 
     fn verify<'a>(&'a mut self, round: &'a Round, _: RoundResult) -> Verdict<'a> {
