@@ -36,7 +36,7 @@
 //! | Change a value that can be merged | [`Typed::update`](client::Typed::update), [`OrMap`](client::OrMap) |
 //! | Change any other value | [`Typed::compare_and_update`](client::Typed::compare_and_update) |
 //! | Change several keys together | [`Client::transaction`](client::Client::transaction), [`Client::commit`](client::Client::commit) |
-//! | Count | [`Client::incr`](client::Client::incr) |
+//! | Count, limit a rate, or extend a TTL | [`Client::incr`](client::Client::incr), [`Client::incr_in_window`](client::Client::incr_in_window), [`Client::expire`](client::Client::expire) |
 //! | Work with siblings, causal contexts and conditions | [`Client::get`](client::Client::get), [`Client::put`](client::Client::put) |
 //! | Read your own writes on any node | [`Session`](client::Session) |
 //! | Connect without a configuration file | [`ClientBuilder`](client::ClientBuilder) |

@@ -21,6 +21,7 @@ use dynamomini_wire::command::{Inputs, Interpreter, KeyChange, LiveValue, Store,
 use dynamomini_wire::consensus::{KeyCommand, Write};
 use dynamomini_wire::error::ServeError;
 
+use crate::client_replies::ReplySlot;
 use crate::draft::{Draft, DraftState};
 use crate::{before_images, flushed, leases, limits};
 
@@ -64,6 +65,7 @@ impl Environment {
             | Transaction::Put(..)
             | Transaction::Evict(..)
             | Transaction::Native(_)
+            | Transaction::Once { .. }
             | Transaction::Expire(_)
             | Transaction::Flush
                 if self.draft.lock().batch.header.restore().is_some() =>
@@ -71,13 +73,9 @@ impl Environment {
                 Err(ServeError::loading())
             }
             Transaction::Commands { encoded, .. } => {
-                let Self { now_ms, ttl_start_ms, default_expiry, .. } = *self;
-                let commands = &encoded.0;
-                let store = self.draft.clone();
-                let inputs =
-                    TransactionInputs { commands, store, now_ms, ttl_start_ms, seed, default_expiry, has_blocked };
-                self.interpret(|interpreter| interpreter.transact(inputs)).transpose()?.map(Blob).map(Output::Reply)
+                self.commands(encoded, seed, has_blocked).transpose()?.map(Output::Reply)
             }
+            Transaction::Once { encoded, id, is_retry } => self.commands_once(encoded, seed, *id, *is_retry),
             Transaction::KeyCommand(key, command) => self.key_command(key, command, seed),
             Transaction::Get(key) => self.get(key).map(Output::Entry),
             Transaction::Native(request) => self.transact(request),
@@ -151,6 +149,32 @@ impl Environment {
         // The caller undoes the writes of a failed transaction, so a bug in one command need not fail the others.
         catch_unwind(AssertUnwindSafe(|| run(interpreter)))
             .map_err(|_| ServeError::Internal("the command has panicked".to_owned()))
+    }
+
+    /// Runs commands and returns their reply, or `None` if a blocking command must wait.
+    fn commands(&self, encoded: &Blob, seed: u64, has_blocked: bool) -> Result<Option<Blob>, ServeError> {
+        let Self { now_ms, ttl_start_ms, default_expiry, .. } = *self;
+        let commands = &encoded.0;
+        let store = self.draft.clone();
+        let inputs = TransactionInputs { commands, store, now_ms, ttl_start_ms, seed, default_expiry, has_blocked };
+        self.interpret(|interpreter| interpreter.transact(inputs).map(Blob))
+    }
+
+    /// Runs the commands of a native client, unless another attempt of its request has stored a reply.
+    fn commands_once(&self, encoded: &Blob, seed: u64, id: RequestId, is_retry: bool) -> Outcome {
+        let slot = ReplySlot::load(&mut self.draft.lock(), id);
+        if let Some(reply) = slot.reply()? {
+            return Ok(Output::Reply(reply));
+        }
+
+        let savepoint = self.draft.savepoint();
+        let reply = self.commands(encoded, seed, false)?;
+        let reply = reply.ok_or_else(|| ServeError::Invalid("the command cannot block here".to_owned()))?;
+        // A retry that changes nothing must still stop an earlier attempt that is in flight.
+        if is_retry || self.draft.savepoint() > savepoint {
+            slot.store(&mut self.draft.lock(), &reply);
+        }
+        Ok(Output::Reply(reply))
     }
 
     /// Runs a command that started before its node knew that the namespace is atomic, or that has keys in several

@@ -15,8 +15,8 @@
 //!    as far as `completeness` allows.
 //!
 //! `native`, `backup` and `load` turn other requests into transactions. `transact` runs the transactions of native
-//! clients, and `client_replies` deduplicates their retries. `before_images` keeps the old values that
-//! backups read, and `leases` has the steps of restores and imports. `space` protects owners that are full,
+//! clients, and `client_replies` deduplicates their retries. `before_images` keeps the old values that backups read, and
+//! `leases` has the steps of restores and imports. `space` protects owners that are full,
 //! `eviction` shrinks caches, `memory` reserves the memory of a batch, and `sweep` deletes unused internal records.
 //! `flushing` completes a `FLUSHDB` of many keys, and `expire` deletes expired keys for their keyspace events.
 

@@ -179,7 +179,7 @@ pub(super) async fn wait_for_evictions(coordinator: &Coordinator, place: &Place,
         Transaction::Commands { may_write, .. } => *may_write,
         Transaction::Put(_, write) => write.value.is_some(),
         Transaction::Native(request) => request.changes().iter().any(|change| change.value.is_some()),
-        other => matches!(other, Transaction::KeyCommand(..)),
+        other => matches!(other, Transaction::KeyCommand(..) | Transaction::Once { .. }),
     };
     if !is_behind() || bundle.wait.is_some() || !bundle.transactions.iter().any(may_add) {
         return;

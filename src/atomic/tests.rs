@@ -66,6 +66,10 @@ impl Interpreter for Counters {
         Some(value)
     }
 
+    fn encode_modifications(&self, _: &Blob, _: &[dynamomini_wire::modify::Modification]) -> Blob {
+        unreachable!("these tests have no native clients")
+    }
+
     fn wait_condition(&self, command: &Bytes) -> Option<Bytes> {
         command.starts_with(b"=").then(Bytes::new)
     }

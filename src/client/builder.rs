@@ -17,6 +17,7 @@ use rand::Rng;
 use crate::call::Calls;
 use crate::direct::ReadRoutes;
 use crate::hedge::HedgePolicy;
+use crate::modify::ModifyQueues;
 use crate::renewal::CertificateFiles;
 use crate::route::Routes;
 use crate::runtime::HomeRuntime;
@@ -252,6 +253,7 @@ impl ClientBuilder {
             calls: Calls::new(routes.clone(), HedgePolicy::new(hedging), scope.clone(), runtime),
             read_routes: ReadRoutes::new(direct_reads),
             update_queues: UpdateQueues::default(),
+            modify_queues: ModifyQueues::default(),
             env,
             scope: scope.clone(),
             client_id,
@@ -264,7 +266,13 @@ impl ClientBuilder {
             cluster,
         };
 
-        let client = Client { inner: Arc::new(inner), namespace, has_sloppy_reads: false, waits_for_owners: false };
+        let client = Client {
+            inner: Arc::new(inner),
+            namespace,
+            has_sloppy_reads: false,
+            waits_for_owners: false,
+            timeout: None,
+        };
         client.refresh().await?;
         scope.spawn("client/watch", members::poll_view(routes.clone(), scope.clone()));
         if let Some(files) = tls_files {

@@ -89,6 +89,7 @@ mod load;
 mod members;
 mod merge;
 mod metrics;
+mod modify;
 mod once;
 mod order;
 mod race;
@@ -147,6 +148,7 @@ use crate::batch::Gets;
 use crate::call::{Call, Calls, unexpected};
 use crate::choose::Strategy;
 use crate::direct::ReadRoutes;
+use crate::modify::ModifyQueues;
 use crate::order::{NodeOrder, Targets};
 use crate::route::Routes;
 use crate::typed::UpdateQueues;
@@ -162,6 +164,8 @@ pub struct Client {
     has_sloppy_reads: bool,
     /// Whether a request waits until its timeout for owners that are down.
     waits_for_owners: bool,
+    /// The timeout of this handle, if it differs from the configured one.
+    timeout: Option<Duration>,
 }
 
 #[derive(Debug)]
@@ -169,6 +173,7 @@ struct Inner {
     calls: Calls,
     read_routes: ReadRoutes,
     update_queues: UpdateQueues,
+    modify_queues: ModifyQueues,
     /// The environment that runs the endpoint's tasks.
     pub(crate) env: Env,
     /// The scope of this client's own background tasks.
@@ -231,6 +236,13 @@ impl Client {
     #[must_use]
     pub fn in_namespace(&self, namespace: Namespace) -> Self {
         Self { namespace, ..self.clone() }
+    }
+
+    /// Returns a clone of this client whose operations have another default timeout. Use it for the calls that take no
+    /// options, such as [`Self::transaction`] and [`Self::expire`].
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout: Some(timeout), ..self.clone() }
     }
 
     /// Returns a clone of this client for code that merges siblings and writes them back with [`Self::put`].
@@ -402,7 +414,7 @@ impl Client {
     }
 
     fn deadline(&self, timeout: Option<Duration>) -> Instant {
-        Instant::now() + timeout.unwrap_or(self.inner.timeout).min(limits::DEADLINE_MAX)
+        Instant::now() + timeout.or(self.timeout).unwrap_or(self.inner.timeout).min(limits::DEADLINE_MAX)
     }
 
     fn call(&self, deadline: Instant) -> Call<'_> {

@@ -20,6 +20,8 @@ use crate::{Client, ClientError};
 struct Once {
     request: Request,
     shape: RequestShape,
+    /// Whether an attempt may have been applied, or may still be.
+    is_in_doubt: bool,
     reply: Option<Reply>,
 }
 
@@ -45,6 +47,14 @@ impl Operation for Once {
         match reply {
             // An upgrade takes longer than any request can wait.
             Reply::Error(error) if error.is_retryable() && error.code() != Some(ErrorCode::OldRelease) => {
+                self.is_in_doubt |= error.may_have_applied();
+                // The client's view may be outdated. A request that has had no effect can still go to the other kind.
+                if let Request::Modify(request) = &mut self.request
+                    && error.code() == Some(ErrorCode::OtherNamespaceKind)
+                    && !self.is_in_doubt
+                {
+                    request.is_atomic = !request.is_atomic;
+                }
                 Ok(Some(error))
             }
             Reply::Error(error) => Err(error.into()),
@@ -59,7 +69,8 @@ impl Operation for Once {
     }
 
     fn on_missing_reply(&mut self) -> bool {
-        self.shape.kind == OperationKind::Write
+        self.is_in_doubt = self.shape.kind == OperationKind::Write;
+        self.is_in_doubt
     }
 }
 
@@ -75,7 +86,7 @@ impl Client {
         let is_write = request.starts_write();
         let kind = if is_write { OperationKind::Write } else { OperationKind::Read };
         let shape = RequestShape { kind, items: request.properties().cost, bytes, exclusive: is_write };
-        let mut operation = Once { request, shape, reply: None };
+        let mut operation = Once { request, shape, is_in_doubt: false, reply: None };
 
         let mut order = self.order(key, Strategy::Nearest);
         order.crosses_sites =

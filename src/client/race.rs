@@ -188,7 +188,7 @@ async fn send_attempt(
         ttls.shorten(&mut request.request);
     }
 
-    if request.request.as_write().is_some_and(|put| put.retry) {
+    if request.request.needs_age() {
         // Connect first, so that the age includes the time of the handshake.
         target.link.connection(deadline).await.map_err(AttemptError::Link)?;
         request.request = request.request.into_retry(millis(called_at.elapsed()));

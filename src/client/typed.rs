@@ -57,7 +57,7 @@ pub struct Typed<C: Codec> {
     resolver: Option<Arc<Resolver<C::Value>>>,
     /// [`Merge::finish_update`], if the handle is mergeable.
     finish_update: Option<fn(&mut C::Value, UpdateId)>,
-    /// Whether a conditional update ignores all siblings but the newest, as a Redis command does.
+    /// Whether a conditional update ignores all siblings but the newest. Only `incr` at nodes of 0.5.0 needs this.
     sees_newest_only: bool,
 }
 

@@ -19,6 +19,7 @@ use bytes::Bytes;
 use dynamomini_model::permission::Permission;
 use dynamomini_wire::blob;
 use dynamomini_wire::blob::Blob;
+use dynamomini_wire::modify::Modification;
 use dynamomini_wire::pubsub::Message;
 use dynamomini_wire::script::ScriptId;
 use serde::de::DeserializeOwned;
@@ -71,6 +72,8 @@ enum Header {
     },
     Series(Caller),
     Abbreviated,
+    /// A key and the modifications of a native client follow.
+    Modify,
 }
 
 /// A range of the bytes of an abbreviated envelope.
@@ -270,6 +273,17 @@ pub(crate) fn decode_atomic<T: DeserializeOwned>(encoded: &Bytes) -> Option<T> {
     Some(message)
 }
 
+/// Encodes the modifications of a native client, for either kind of namespace.
+pub(crate) fn encode_modifications(key: &Blob, modifications: &[Modification]) -> Blob {
+    blob::encode(&(Header::Modify, key, modifications))
+}
+
+/// Reverses [`encode_modifications`]. Returns `None` for any other envelope.
+pub(crate) fn decode_modifications(encoded: &Bytes) -> Option<(Blob, Vec<Modification>)> {
+    let (Header::Modify, rest) = postcard::take_from_bytes(encoded).ok()? else { return None };
+    blob::decode(&encoded.slice_ref(rest)).ok()
+}
+
 /// Encodes an abbreviation.
 pub(crate) fn encode_abbreviated(parts: &[Part]) -> Bytes {
     blob::encode(&(Header::Abbreviated, parts)).0
@@ -295,7 +309,7 @@ pub(crate) fn is_expensive(encoded: &[u8]) -> bool {
         // The list of commands starts with its length.
         Ok((Header::Transaction(_), commands)) => postcard::take_from_bytes::<usize>(commands)
             .is_ok_and(|(count, _)| count > limits::REDIS_TRANSACTION_INLINE_MAX),
-        Ok((Header::V1(_) | Header::Series(_), _)) | Err(_) => false,
+        Ok((Header::V1(_) | Header::Series(_) | Header::Modify, _)) | Err(_) => false,
     }
 }
 
@@ -303,7 +317,7 @@ pub(crate) fn is_expensive(encoded: &[u8]) -> bool {
 pub(crate) fn decode(encoded: &Bytes) -> Option<(Caller, Payload)> {
     match blob::decode_prefix(encoded).ok()? {
         (Header::V1(caller), rest) => Some((caller, Payload::Command(decode_args(rest)?))),
-        (Header::Atomic { .. } | Header::Abbreviated, _) => None,
+        (Header::Atomic { .. } | Header::Abbreviated | Header::Modify, _) => None,
         (Header::Scripted(caller), rest) => Some((caller, Payload::Scripted(blob::decode(&rest).ok()?))),
         (Header::Transaction(caller), rest) => Some((caller, Payload::Transaction(decode_commands(&rest)?))),
         (Header::Series(caller), rest) => Some((caller, Payload::Series(decode_commands(&rest)?))),

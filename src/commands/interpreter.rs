@@ -8,9 +8,11 @@ use dynamomini_model::permission::Permission;
 use dynamomini_wire::blob;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::command::{Effect, Inputs, Interpreter, KeyChange, TransactionInputs};
+use dynamomini_wire::modify::Modification;
 use dynamomini_wire::script::{ScriptId, ScriptRequest};
 
 use crate::abbreviation::Expansion;
+use crate::access::Access;
 use crate::args::Args;
 use crate::command::{Flag, KeyAccess};
 use crate::envelope::{Caller, Payload, ScriptedTransaction, TransactionReply};
@@ -23,7 +25,7 @@ use crate::storage::{AllKeys, OneKey, Storage};
 use crate::table::UNSUPPORTED;
 use crate::types::streams;
 use crate::update::UpdateContext;
-use crate::{abbreviation, envelope, limits, series, table, transaction};
+use crate::{abbreviation, envelope, limits, modify, series, table, transaction};
 
 /// The [`Interpreter`] for Redis commands.
 pub struct CommandInterpreter {
@@ -38,6 +40,9 @@ impl CommandInterpreter {
 
 impl Interpreter for CommandInterpreter {
     fn interpret(&self, inputs: Inputs<'_>) -> Effect {
+        if let Some((key, modifications)) = envelope::decode_modifications(inputs.command) {
+            return modify::run_on_key(&key.0, &modifications, inputs);
+        }
         let expansion = Expansion::of(inputs.command, &*self.runtime);
         let encoded = expansion.as_ref().map_or(inputs.command, |expansion| &expansion.encoded);
         let Some((caller, payload)) = envelope::decode(encoded) else { return rejection(UNSUPPORTED) };
@@ -69,13 +74,17 @@ impl Interpreter for CommandInterpreter {
 
     fn transact(&self, inputs: TransactionInputs<'_>) -> Option<Bytes> {
         let TransactionInputs { commands, store, now_ms, ttl_start_ms, seed, default_expiry, has_blocked } = inputs;
+        let context = UpdateContext { now_ms, ttl_start_ms, seed, default_expiry };
+        if let Some((key, modifications)) = envelope::decode_modifications(commands) {
+            let mut executor = Executor::new(AllKeys::new(store, Access::default()), context);
+            return Some(modify::run_on_draft(&mut executor, &key.0, &modifications));
+        }
         let expansion = Expansion::of(commands, &*self.runtime);
         let encoded = expansion.as_ref().map_or(commands, |expansion| &expansion.encoded);
         let Some(Message { resp3, access, body }) = envelope::decode_atomic(encoded) else {
             return Some(Reply::Error(UNSUPPORTED).encode(false));
         };
-        let mut executor =
-            Executor::new(AllKeys::new(store, access), UpdateContext { now_ms, ttl_start_ms, seed, default_expiry });
+        let mut executor = Executor::new(AllKeys::new(store, access), context);
         executor.has_blocked = has_blocked;
         executor.storage.is_single_command = matches!(body, Body::Command(_));
 
@@ -102,6 +111,10 @@ impl Interpreter for CommandInterpreter {
             }
             Body::Watch(keys) => Some(blob::encode(&versions(&executor, &keys).map_err(|error| error.text)).0),
         }
+    }
+
+    fn encode_modifications(&self, key: &Blob, modifications: &[Modification]) -> Blob {
+        envelope::encode_modifications(key, modifications)
     }
 
     fn wait_condition(&self, command: &Bytes) -> Option<Bytes> {

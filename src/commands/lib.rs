@@ -4,7 +4,7 @@
 //! one of the signatures in [`update`]. The [`executor`] runs that function against a [`storage`], which is either one
 //! key of an ordinary namespace or the draft of an atomic one. `transaction` and `series` run sequences of
 //! commands, and `script_host` connects a [`lua`] script to the executor. `events` derives keyspace events
-//! from the writes of a command.
+//! from the writes of a command. `modify` runs the increments and expiry changes of native clients.
 //!
 //! A listener encodes its commands as an [`envelope`], and the [`interpreter`] of the node that has the keys decodes
 //! and runs them.
@@ -22,6 +22,7 @@ pub mod limits;
 pub mod lua;
 mod member_index;
 pub mod message;
+mod modify;
 pub mod remedy;
 pub mod reply;
 pub mod script;

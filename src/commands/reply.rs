@@ -74,6 +74,7 @@ impl CommandError {
     pub(crate) const WRONG_TYPE: Self =
         Self::from_static("WRONGTYPE Operation against a key holding the wrong kind of value");
     pub(crate) const NOT_AN_INTEGER: Self = Self::from_static("ERR value is not an integer or out of range");
+    pub(crate) const OVERFLOW: Self = Self::from_static("ERR increment or decrement would overflow");
     pub(crate) const NOT_A_FLOAT: Self = Self::from_static("ERR value is not a valid float");
     /// The error that replaces an `UNCERTAIN` error if the transaction or script only reads, and therefore cannot have
     /// changed anything.

@@ -105,6 +105,9 @@ pub const BATCH_BYTES_MAX: usize = 16 * 1024 * 1024;
 pub const TRANSACTION_KEYS_MAX: usize = BATCH_KEYS_MAX;
 /// Maximum total size of the keys and values in one request of a native transaction, and of the values in its reply.
 pub const TRANSACTION_BYTES_MAX: usize = BATCH_BYTES_MAX;
+/// Maximum number of increments and expiry changes in one request. Their outcomes must stay small enough for the owners
+/// to keep them for a retry.
+pub const MODIFICATIONS_MAX: usize = 256;
 /// Maximum number of keys in a scan page.
 pub const SCAN_PAGE_MAX: usize = 1_000;
 /// Size after which a scan page ends early.

@@ -47,9 +47,8 @@ impl<'a> Caller<'a> {
     /// Checks whether a client's request will wait until its namespace has become atomic.
     fn waits_for_conversion(&self, request: &Request, view: &ClusterView) -> bool {
         let namespace = match request {
-            Request::Get(_) | Request::Submit(_) | Request::Transact(_) => request.namespace(),
             Request::Backup(BackupRequest::Merge(merge)) => Some(&merge.namespace),
-            _ => request.as_write().map(|put| &put.namespace),
+            _ => request.namespace().filter(|_| request.is_coordinated()),
         };
         !matches!(self.identity, Identity::Node(_))
             && namespace.is_some_and(|namespace| view.atomicity(namespace) == Atomicity::Converting)

@@ -71,6 +71,10 @@ pub(crate) fn check(base: &NodeHandles, from: &Identity, request: &Request) -> R
         (Callers::Granted, Request::Transact(request)) => {
             permissions_of(request).try_for_each(|(permission, key)| require(permission, &request.namespace, key))
         }
+        (Callers::Granted, Request::Modify(request)) => {
+            require(Permission::Get, &request.namespace, &request.key)?;
+            require(Permission::Put, &request.namespace, &request.key)
+        }
         (Callers::Granted, Request::DirectGet(get)) => require(Permission::Get, &get.namespace, &get.key),
         (Callers::Granted, Request::Duplicates(get)) => require(Permission::Get, &get.namespace, &get.key),
         (Callers::Granted, Request::Scan(scan)) => require_scan(&scan.namespace, &scan.prefix),
@@ -98,8 +102,8 @@ fn permissions_of(request: &TransactRequest) -> impl Iterator<Item = (Permission
 }
 
 /// Rejects a command if the Redis client that sent it may not read the key. Any further permissions depend on what the
-/// command does, and the Redis interpreter checks them. QUIC clients may not submit commands at all, because they could
-/// bypass the interpreter's check.
+/// command does, and the Redis interpreter checks them. QUIC clients may not submit encoded commands, because they
+/// could bypass the interpreter's check.
 pub(crate) fn check_command(from: &Identity, submission: &Submission) -> Result<(), ServeError> {
     match from {
         Identity::Client { name, grants }

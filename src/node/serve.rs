@@ -7,6 +7,7 @@ mod admit;
 mod dispatch;
 mod encode;
 mod fetch;
+mod modify;
 mod scan;
 
 use std::sync::Arc;

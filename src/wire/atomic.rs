@@ -183,6 +183,15 @@ pub enum Transaction {
     Evict(Blob, Box<Write>),
     /// Runs the transaction of a native client. Returns an encoded [reply](crate::transact::TransactReply).
     Native(Arc<TransactRequest>),
+    /// Like `Commands`, for a native client. If another attempt of the request has run, returns its reply instead.
+    Once {
+        /// The encoded commands.
+        encoded: Blob,
+        /// The ID that all attempts share.
+        id: RequestId,
+        /// Whether another attempt may have been applied, or may still be.
+        is_retry: bool,
+    },
 }
 
 impl Transaction {
@@ -207,7 +216,12 @@ impl Transaction {
         match self {
             Self::Commands { may_write, .. } => *may_write,
             Self::Native(request) => request.is_write(),
-            Self::KeyCommand(..) | Self::Put(..) | Self::Evict(..) | Self::StartSnapshot | Self::AcquireLease => true,
+            Self::KeyCommand(..)
+            | Self::Put(..)
+            | Self::Once { .. }
+            | Self::Evict(..)
+            | Self::StartSnapshot
+            | Self::AcquireLease => true,
             Self::Get(_)
             | Self::Expire(_)
             | Self::Flush
@@ -228,6 +242,7 @@ impl Transaction {
     pub fn size(&self) -> usize {
         match self {
             Self::Commands { encoded: bytes, .. }
+            | Self::Once { encoded: bytes, .. }
             | Self::Get(bytes)
             | Self::Expire(bytes)
             | Self::Evict(bytes, _)

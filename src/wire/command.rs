@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::blob::Blob;
 use crate::data::KeyContext;
+use crate::modify::Modification;
 use crate::pubsub::Message;
 use crate::script::{ScriptId, ScriptRequest};
 
@@ -223,6 +224,10 @@ pub trait Interpreter: Send + Sync {
     /// Runs commands in an atomic namespace and returns their reply. Returns `None`, and changes nothing, if a blocking
     /// command must wait. This must have no side effects other than those on the store.
     fn transact(&self, inputs: TransactionInputs<'_>) -> Option<Bytes>;
+
+    /// Encodes the modifications of a native client as one command for [`Self::interpret`] or [`Self::transact`], whose
+    /// reply has their [outcomes](crate::modify::Modified::decode_all). The caller must have checked the grants.
+    fn encode_modifications(&self, key: &Blob, modifications: &[Modification]) -> Blob;
 
     /// Returns the condition for which a blocking command waits, if it has one besides the existence of its keys. If a
     /// command blocks, then none of its keys can end the wait of another command with the same condition.

@@ -180,6 +180,12 @@ impl ServeError {
         Self::Unavailable(Reason::coded(ErrorCode::OldRelease, text))
     }
 
+    /// Creates the error for a request that is meant for the other kind of namespace.
+    pub fn other_namespace_kind(is_atomic: bool) -> Self {
+        let text = if is_atomic { "the namespace has become atomic" } else { "the namespace is not atomic" };
+        Self::Unavailable(Reason::coded(ErrorCode::OtherNamespaceKind, text.to_owned()))
+    }
+
     /// Creates the error for a rate-limited request. `limit` describes the limit that was exceeded.
     pub fn rate_limited(limit: &str, retry_after: Duration) -> Self {
         let delay_ms = u32::try_from(retry_after.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX);

@@ -34,6 +34,8 @@ pub enum ErrorCode {
     TransactionOutOfMemory,
     /// An owner runs a release that does not have the request yet.
     OldRelease,
+    /// A request for an ordinary namespace has reached an atomic one, or the reverse.
+    OtherNamespaceKind,
 }
 
 impl ErrorCode {

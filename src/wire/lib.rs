@@ -26,6 +26,7 @@ pub mod gossip;
 pub mod hints;
 pub mod layout;
 pub mod load;
+pub mod modify;
 pub mod named;
 pub mod normalize;
 pub mod properties;

@@ -10,6 +10,7 @@ use dynamomini_model::types::TraceId;
 use crate::catalog::CatalogRequest;
 use crate::data::{ExpiringPutRequest, PutRequest, RetryRequest, WriteMode};
 use crate::layout::LayoutRequest;
+use crate::modify::ModifyRequest;
 use crate::replica::{ReplicaWrite, StorageKeyRef};
 use crate::rpc::Request;
 use crate::transact::{Action, TransactRequest};
@@ -116,6 +117,12 @@ impl Request {
         }
     }
 
+    /// Checks whether the request reads or writes keys for a client, in one step of the coordinator or the sequencer.
+    pub fn is_coordinated(&self) -> bool {
+        self.as_write().is_some()
+            || matches!(self, Self::Get(_) | Self::Submit(_) | Self::Transact(_) | Self::Modify(_))
+    }
+
     /// Checks whether the request asks the receiver to coordinate a write, a consensus operation or a change of the
     /// catalog or the layout, as opposed to storing what another node has coordinated.
     pub fn starts_write(&self) -> bool {
@@ -124,6 +131,7 @@ impl Request {
                 self,
                 Self::Submit(_)
                     | Self::Bundle(_)
+                    | Self::Modify(_)
                     | Self::Transact(TransactRequest { action: Action::Write { .. }, .. })
                     | Self::Catalog(CatalogRequest::Change(_))
                     | Self::Layout(LayoutRequest::Change(_))
@@ -137,12 +145,18 @@ impl Request {
             Self::Transact(TransactRequest { action: Action::Write { is_retry, .. }, .. }) => {
                 *is_retry = number != Some(0);
             }
+            Self::Modify(request) => request.attempt = number.unwrap_or(u8::MAX),
             request => {
                 if let Some(put) = request.as_write_mut() {
                     put.attempt = number;
                 }
             }
         }
+    }
+
+    /// Checks whether the request is a retry that must report its age through [`Self::into_retry`].
+    pub fn needs_age(&self) -> bool {
+        matches!(self, Self::Modify(ModifyRequest { attempt: 1.., .. })) || self.as_write().is_some_and(|put| put.retry)
     }
 
     /// Converts a write into a retry whose first attempt was sent `age_ms` ago. Other requests are returned unchanged.
@@ -152,6 +166,7 @@ impl Request {
             Self::Put(put) => (put, false, None),
             Self::Set(put) => (put, true, None),
             Self::Until(ExpiringPutRequest { put, replaces, expires_at }) => (put, replaces, Some(expires_at)),
+            Self::Modify(request) => return Self::Modify(ModifyRequest { age_ms, ..request }),
             other => return other,
         };
         Self::Retry(RetryRequest { put, replaces, until, age_ms })

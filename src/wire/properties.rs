@@ -12,6 +12,7 @@ use crate::consensus::{Applied, Operation, Submission};
 use crate::error::ServeError;
 use crate::examine::{ExamineRequest, ReportScope};
 use crate::layout::{LayoutRequest, Update};
+use crate::modify::Modified;
 use crate::rpc::{ExpiringPutRequest, PagesRequest, Reply, Request, RetryRequest, Traced};
 use crate::tasks::TaskOrder;
 use crate::transact::TransactReply;
@@ -114,6 +115,7 @@ impl Request {
                 let kind = if request.is_write() { RequestKind::Put } else { RequestKind::Get };
                 (kind, OwnershipChanges, Granted, request.key_count().max(1))
             }
+            Self::Modify(request) => (RequestKind::Put, OwnershipChanges, Granted, request.modifications.len().max(1)),
             Self::DirectGet(_) | Self::Duplicates(_) => (RequestKind::Get, OwnershipChanges, Granted, 1),
             Self::Scan(_) | Self::Count(_) | Self::Range(_) => {
                 (RequestKind::Scan, OwnershipChanges, Granted, PAGE_COST)
@@ -205,14 +207,12 @@ impl Request {
 
     /// Returns the earliest protocol version that supports this request. The request is never sent to older nodes.
     pub fn protocol(&self) -> u8 {
+        let is_new =
+            |transaction: &Transaction| matches!(transaction, Transaction::Native(_) | Transaction::Once { .. });
         match self {
             Self::Examine(ExamineRequest::Report(_)) => 6,
-            Self::Transact(_) => 6,
-            Self::Bundle(bundle)
-                if bundle.transactions.iter().any(|(one, _)| matches!(one, Transaction::Native(_))) =>
-            {
-                6
-            }
+            Self::Transact(_) | Self::Modify(_) => 6,
+            Self::Bundle(bundle) if bundle.transactions.iter().any(|(transaction, _)| is_new(transaction)) => 6,
             Self::Range(_) | Self::FetchRange(_) | Self::FetchPages(PagesRequest { with_values: true, .. }) => 6,
             Self::Catalog(CatalogRequest::Change(
                 CatalogChange::CreateNamespace { settings, .. } | CatalogChange::AlterNamespace { settings, .. },
@@ -256,6 +256,7 @@ impl Request {
             Self::Staged(request) => Some(&request.namespace),
             Self::Get(get) => Some(&get.namespace),
             Self::Transact(request) => Some(&request.namespace),
+            Self::Modify(request) => Some(&request.namespace),
             Self::DirectGet(get) => Some(&get.namespace),
             Self::Duplicates(request) => Some(&request.namespace),
             Self::Scan(scan) => Some(&scan.namespace),
@@ -309,6 +310,7 @@ impl Reply {
         match self {
             Self::Put(outcomes) => outcomes.iter().any(|outcome| matches!(outcome, Err(ServeError::Condition(_)))),
             Self::Transact(reply) => matches!(reply, TransactReply::Failed(_)),
+            Self::Modify(outcomes) => !outcomes.iter().any(Modified::is_change),
             _ => false,
         }
     }
@@ -374,6 +376,7 @@ impl Reply {
             | Self::IsProgressing
             | Self::Owner(_)
             | Self::Transact(_)
+            | Self::Modify(_)
             | Self::Count(_)
             | Self::PartitionCounts(_)
             | Self::PartitionRoots(_)

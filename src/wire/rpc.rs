@@ -31,6 +31,7 @@ use crate::examine::{ExamineReply, ExamineRequest, ExplainableRequest, Explained
 use crate::gc::{GcReply, GcRequest};
 use crate::gossip::{GossipReply, GossipRequest, KeyringCommand, KeysReport, MembersReport};
 use crate::layout::{LayoutReply, LayoutRequest};
+use crate::modify::{Modified, ModifyRequest};
 use crate::pubsub::{PubsubReply, PubsubRequest};
 use crate::range::{RangeReply, RangeRequest, ReplicaRange, ReplicaRangeRequest};
 use crate::recovery::{Checkpoint, DroppedReply, DroppedRequest, LastSeen};
@@ -243,6 +244,8 @@ pub enum Request {
     Owner(OwnerQuery),
     /// Check conditions in an atomic namespace, and then read or write several keys, in one step.
     Transact(TransactRequest),
+    /// Increment one key or change its expiry, at an owner.
+    Modify(ModifyRequest),
     /// Read the first keys of a range, in order.
     Range(RangeRequest),
     /// Peers only: return this replica's first records of a range.
@@ -370,6 +373,8 @@ pub enum Reply {
     Owner(OwnerReport),
     /// The response to [`Request::Transact`].
     Transact(TransactReply),
+    /// One outcome for each modification of a [`Request::Modify`], in order.
+    Modify(Vec<Modified>),
     /// The response to [`Request::Range`].
     Range(RangeReply),
     /// The response to [`Request::FetchRange`].
@@ -544,6 +549,24 @@ mod tests {
         let key = StorageKeyRef { bucket: Bucket(1), key: Blob::copy(b"k") };
         assert_eq!(hex(&Request::FetchSmall { key, confirmed: true }), "3c01016b01");
         assert_eq!(hex(&Reply::LargeRecord(300)), "34ac02");
+    }
+
+    #[test]
+    fn encoding_of_modifications_is_stable() {
+        use crate::modify::{CounterTtl, Modification};
+        let second = std::time::Duration::from_secs(1);
+        let request = ModifyRequest {
+            namespace: Namespace::new("n").unwrap(),
+            key: Blob::copy(b"k"),
+            modifications: vec![Modification::Add(-1, CounterTtl::IfNew(second)), Modification::Expire(second)],
+            w: None,
+            is_atomic: true,
+            id: RequestId { client: 7, sequence: 8 },
+            attempt: 2,
+            age_ms: 9,
+        };
+        assert_eq!(hex(&Request::Modify(request)), "44016e016b020001020100010100000107080209");
+        assert_eq!(hex(&Reply::Modify(vec![Modified::Sum(2), Modified::Missing])), "3902000402");
     }
 
     proptest! {

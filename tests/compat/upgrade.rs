@@ -8,8 +8,9 @@
 //! because three nodes leave no fallback node, and a node stops only while the other two have caught up.
 
 use std::path::Path;
+use std::time::Duration;
 
-use dynamomini::client::{ClientError, PutOptions};
+use dynamomini::client::{AtomicWrite, ClientError, PutOptions};
 use dynamomini::cluster::NamespaceSettings;
 use dynamomini_transport::tls::newest_protocol;
 use dynamomini_wire::gossip::{MemberState, MemberStatus};
@@ -77,6 +78,40 @@ async fn wait_until_caught_up(cluster: &Cluster, node: usize) {
     })
     .await;
     client.close().await;
+}
+
+/// `incr` works with any mix of releases. The requests that are new name the remedy until all owners have been upgraded.
+#[tokio::test]
+async fn current_client_counts_during_an_upgrade() {
+    let old = previous_program();
+    let mut cluster = Cluster::start_from(old, &SETTINGS).await;
+    run(old, &cluster.client_config(), &["namespace", "create", "shop", "--atomic"]).await;
+    let mut expected = 0;
+    for upgraded in 0..=cluster.size() {
+        if upgraded > 0 {
+            upgrade(&mut cluster, upgraded - 1).await;
+        }
+        cluster.wait_until_connected().await;
+        for client in [cluster.client().await, cluster.pinned(0).await] {
+            expected += 1;
+            let shop = client.in_namespace("shop".parse().unwrap());
+            assert_eq!(client.incr("count", 1).await.unwrap(), expected);
+            assert_eq!(shop.incr("count", 1).await.unwrap(), expected);
+
+            let expired = client.expire("count", Duration::from_secs(600)).await.map(drop);
+            let committed = shop.commit(AtomicWrite::new().set("a", "1")).await;
+            for result in [expired, committed] {
+                match result {
+                    Ok(()) => assert_eq!(upgraded, cluster.size()),
+                    Err(error) => {
+                        let names_remedy = error.to_string().contains("upgrade it") && !error.may_have_applied();
+                        assert!(upgraded < cluster.size() && names_remedy, "{error}");
+                    }
+                }
+            }
+            client.close().await;
+        }
+    }
 }
 
 #[tokio::test]

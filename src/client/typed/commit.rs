@@ -20,7 +20,6 @@ use crate::{CausalContext, Client, ClientError};
 pub struct AtomicWrite {
     conditions: Vec<KeyCondition>,
     changes: Vec<Mutation>,
-    timeout: Option<Duration>,
 }
 
 impl AtomicWrite {
@@ -57,12 +56,6 @@ impl AtomicWrite {
     /// Removes a key, whether or not it exists.
     pub fn remove(self, key: impl Into<Bytes>) -> Self {
         self.change(key.into(), None, None)
-    }
-
-    /// Sets the timeout of the commit, including retries. Defaults to the client's timeout.
-    pub fn timeout(mut self, timeout: impl Into<Option<Duration>>) -> Self {
-        self.timeout = timeout.into();
-        self
     }
 
     fn expect(mut self, key: Bytes, expected: Expected) -> Self {
@@ -107,8 +100,7 @@ impl Client {
     /// namespace is not atomic, if there are more than 1,000 conditions or changes, or if the keys and values exceed
     /// 16 MiB. Otherwise as [`Client::set`].
     pub async fn commit(&self, write: AtomicWrite) -> Result<(), TypedError> {
-        let AtomicWrite { conditions, changes, timeout } = write;
-        self.write_if(&conditions, changes, self.deadline(timeout)).await
+        self.write_if(&write.conditions, write.changes, self.deadline(None)).await
     }
 
     /// Applies changes if the conditions hold.

@@ -55,34 +55,22 @@ impl Client {
     /// # }
     /// ```
     ///
-    /// If another client changes a key that `body` has read, a clone of `body` runs again, until the timeout. It should
-    /// therefore have no other effects. Even a run that is later discarded sees only values that were current at the same
-    /// moment. Each read takes one request, and so do all writes together.
+    /// If another client changes a key that `body` has read, a clone of `body` runs again, until the
+    /// [timeout](Client::with_timeout). It should therefore have no other effects. Even a run that is later discarded sees
+    /// only values that were current at the same moment. Each read takes one request, and all writes share one more.
     ///
     /// # Errors
     /// Returns the error of `body`, which can be of any type that a [`TypedError`] converts to. Returns
     /// [`TypedError::Contended`] if the conflicts last until the timeout. Otherwise as [`Client::commit`], where each key
     /// that was read counts as a condition. A commit that [may have been applied](TypedError::may_have_applied) is never
     /// followed by another run.
+    // With `AsyncFnMut`, the compiler could not prove that the future is `Send` if `body` borrows anything.
     pub async fn transaction<T, E: From<TypedError>>(
         &self,
         body: impl AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
     ) -> Result<T, E> {
-        // With `AsyncFnMut`, the compiler could not prove that the future is `Send` if `body` borrows anything.
-        self.transaction_within(self.inner.timeout, body).await
-    }
-
-    /// Like [`Client::transaction`], with a timeout for all runs together.
-    ///
-    /// # Errors
-    /// As [`Client::transaction`].
-    pub async fn transaction_within<T, E: From<TypedError>>(
-        &self,
-        timeout: Duration,
-        body: impl AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
-    ) -> Result<T, E> {
         self.inner.calls.check_runtime().map_err(TypedError::from)?;
-        let deadline = self.deadline(Some(timeout));
+        let deadline = self.deadline(None);
         let last_commit = deadline - deadline.saturating_duration_since(Instant::now()) / MARGIN_DIVISOR;
         let mut backoff = Backoff::new(BACKOFF, BACKOFF_MAX);
         loop {

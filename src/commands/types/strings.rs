@@ -274,7 +274,7 @@ fn add<'a>(increment: i64) -> Parsed<'a> {
 /// Adds `increment` to a stored integer. A missing value counts as 0.
 pub(crate) fn sum(old: Option<&[u8]>, increment: i64) -> Result<i64, CommandError> {
     let old = old.map_or(Ok(0), integer)?;
-    old.checked_add(increment).ok_or(CommandError::from_static("ERR increment or decrement would overflow"))
+    old.checked_add(increment).ok_or(CommandError::OVERFLOW)
 }
 
 pub(crate) fn incrbyfloat(args: &[Bytes]) -> Parsed<'_> {

@@ -420,6 +420,10 @@ pub(super) mod tests {
             None
         }
 
+        fn encode_modifications(&self, _: &Blob, _: &[dynamomini_wire::modify::Modification]) -> Blob {
+            unreachable!("these tests have no native clients")
+        }
+
         fn is_expensive(&self, _: &[u8]) -> bool {
             false
         }

@@ -100,8 +100,14 @@ pub fn run(
         let has_remote_owner = owners.iter().any(|owner| view.is_remote(*owner));
         has_remote_owner && owners.contains(&coordinator.id) && !owners.contains(&sender) && !view.is_remote(sender)
     };
-    // A repeated attempt stays here, because the preferred owner may be the one that failed.
-    let is_pinned = submission.is_repeated() || matches!(submitter, Submitter::Peer(sender) if !is_first_hop(sender));
+    // A repeated attempt stays here, because the preferred owner may be the one that failed. A client may send one to any
+    // node, however, and a node that does not own the key must pass it on.
+    let is_owner =
+        || Owners::at(&coordinator.view(), &key.namespace, key.location.position).read.contains(&coordinator.id);
+    let is_pinned = match submitter {
+        Submitter::Peer(sender) => submission.is_repeated() || !is_first_hop(sender),
+        Submitter::Local | Submitter::Leader => submission.is_repeated() && is_owner(),
+    };
     let is_from_leader = submitter == Submitter::Leader;
     let own_scope = scope.clone();
     let mut respond: OnApplied = Box::new(move |applied| respond(applied, &own_scope));

@@ -85,9 +85,10 @@ impl Serve {
         traced: &Traced,
     ) -> Option<(AdmittedRequest, Result<OwnedScope, ServeError>)> {
         let request = &traced.request;
-        let is_coordinated = matches!(request, Request::Get(_) | Request::Submit(_) | Request::Transact(_))
-            || request.as_write().is_some();
-        if !is_coordinated || self.may_be_outdated(&caller, traced) || abbreviation::is_abbreviated(&self.0, request) {
+        if !request.is_coordinated()
+            || self.may_be_outdated(&caller, traced)
+            || abbreviation::is_abbreviated(&self.0, request)
+        {
             return None;
         }
         let permit = self.admission(&caller).try_enter(request.properties().cost, caller.bytes)?;

@@ -40,7 +40,9 @@ impl Serve {
         let view = self.0.view();
         let namespace = match &request {
             Normalized::Write(write) => Some(&write.put.namespace),
-            Normalized::Other(request @ (Request::Get(_) | Request::Transact(_))) => request.namespace(),
+            Normalized::Other(request @ (Request::Get(_) | Request::Transact(_) | Request::Modify(_))) => {
+                request.namespace()
+            }
             Normalized::Other(Request::Submit(submission)) if sender.is_none() => Some(&submission.namespace),
             _ => None,
         };
@@ -74,6 +76,9 @@ impl Serve {
                 let stage = if request.is_write() { Stage::PutQuorum } else { Stage::GetQuorum };
                 self.0.atomic.transact(request, scope, timed(stage, reply_with(Reply::Transact, respond)));
             }
+            Normalized::Other(Request::Modify(request)) => {
+                self.modify(request, scope, timed(Stage::PutQuorum, reply_with(Reply::Modify, respond)));
+            }
             // An operation from another node bypasses the sequencer. It began before the namespace became atomic.
             Normalized::Other(Request::Submit(submission)) => {
                 let respond = timed(Stage::PutQuorum, reply_with(Reply::Applied, respond));
@@ -102,8 +107,8 @@ impl Serve {
         let core = &self.0;
         let from = caller.identity;
         let request = match request.normalize() {
-            request @ (Normalized::Write(_)
-            | Normalized::Other(Request::Get(_) | Request::Submit(_) | Request::Transact(_))) => {
+            Normalized::Other(request) if !request.is_coordinated() => request,
+            request @ (Normalized::Write(_) | Normalized::Other(_)) => {
                 return scope.wait_for(|scope, respond| self.start(caller, request, scope, respond)).await;
             }
             Normalized::Merge { writes, traces, reports_uncovered } => {
@@ -117,7 +122,6 @@ impl Serve {
             Normalized::Fetch { keys, digest_only, confirmed, header_only } => {
                 return self.fetch(keys, FetchOptions { digest_only, confirmed, header_only }, scope.deadline).await;
             }
-            Normalized::Other(request) => request,
         };
 
         match request {

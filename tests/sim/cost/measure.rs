@@ -159,6 +159,14 @@ async fn run_native(client: &Client, operation: &str) -> Result<(), ClientError>
             client.incr("counter", 1).await.unwrap();
             Ok(())
         }
+        "incr_in_window" => {
+            client.incr_in_window("counter", 1, Duration::from_secs(90_000)).await.unwrap();
+            Ok(())
+        }
+        "expire" => {
+            assert!(client.expire("text", Duration::from_secs(90_000)).await.unwrap());
+            Ok(())
+        }
         "remove" => client.remove("new").await.map(drop),
         "multi_get" => {
             let results = client.multi_get(&["text", "number"].map(Bytes::from), GetOptions::default()).await;

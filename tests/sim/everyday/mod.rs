@@ -5,6 +5,7 @@ mod batching;
 mod checker_tests;
 mod client_list;
 mod conditional_writes;
+mod counters;
 mod events;
 mod expiry;
 mod listing;

@@ -150,7 +150,8 @@ fn endless_conflicts_and_slow_closures_change_nothing() {
         let client = cluster.client(1).await;
         let strings = client.strings();
         let timeout = Duration::from_millis(500);
-        let result = client.transaction_within(timeout, async |tx| {
+        let hurried = client.with_timeout(timeout);
+        let result = hurried.transaction(async |tx| {
             tx.get(&strings, "hot").await?;
             strings.set("hot", "changed").await?;
             tx.set(&strings, "result", "1")
@@ -158,7 +159,7 @@ fn endless_conflicts_and_slow_closures_change_nothing() {
         let result = result.await;
         assert!(matches!(&result, Err(TypedError::Contended { key }) if key == "hot"), "{result:?}");
 
-        let result = client.transaction_within(timeout, async |tx| {
+        let result = hurried.transaction(async |tx| {
             sleep(timeout).await;
             tx.set(&strings, "result", "1")
         });

@@ -131,6 +131,7 @@ fn futures_are_send(client: Client, key: String) -> impl Future + Send + 'static
         carts.multi_remove([&key]).await;
         carts.scan(&key).next().await?;
         carts.watch(&key).next().await?;
+        client.expire(&key, Duration::ZERO).await?;
         client.incr(&key, 1).await
     }
 }

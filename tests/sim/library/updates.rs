@@ -212,9 +212,10 @@ fn concurrent_increments_count_once() {
         assert_eq!(sums.into_iter().map(Result::unwrap).collect::<BTreeSet<_>>().len(), 96);
         assert_eq!(clients[0].incr("count", 0).await.unwrap(), 116);
 
-        // The calls that get no turn before their deadline change nothing.
-        let hurried = SetOptions::default().timeout(Duration::from_millis(500));
-        let results = join_all((0..200).map(|_| clients[0].incr_with("hot", 1, hurried.clone()))).await;
+        // The conditional updates that get no turn before their deadline change nothing.
+        let hurried = clients[0].with_timeout(Duration::from_millis(500)).json::<usize>();
+        let add_one = |count: Option<usize>| Ok(count.unwrap_or(0) + 1);
+        let results = join_all((0..200).map(|_| hurried.compare_and_update("hot", add_one))).await;
         let succeeded = results.iter().flatten().count();
         assert!(succeeded < 200 && results.iter().all(|sum| matches!(sum, Ok(_) | Err(TypedError::Contended { .. }))));
         assert_eq!(clients[0].json().get("hot").await.unwrap(), Some(succeeded));

@@ -10,9 +10,9 @@ use crate::linearizability::stream_model::{self, GROUP_EXISTS, KEY_REQUIRED, NO_
 use crate::resp_client::Reply;
 
 pub(crate) const WRONG_TYPE: &str = "WRONGTYPE";
-const NOT_AN_INTEGER: &str = "ERR value is not an integer";
+pub(crate) const NOT_AN_INTEGER: &str = "ERR value is not an integer";
 const FIELD_NOT_AN_INTEGER: &str = "ERR hash value is not an integer";
-const OVERFLOW: &str = "ERR increment or decrement would overflow";
+pub(crate) const OVERFLOW: &str = "ERR increment or decrement would overflow";
 pub(crate) const NO_SUCH_KEY: &str = "ERR no such key";
 const OUT_OF_RANGE: &str = "ERR index out of range";
 /// The reply that stands for a native write whose condition does not hold.

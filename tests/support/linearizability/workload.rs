@@ -9,7 +9,9 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dynamomini::client::{CausalContext, Client, ClientError, ErrorKind, Found, GetOptions, PutOptions, SetOptions};
+use dynamomini::client::{
+    CausalContext, Client, ClientError, ErrorKind, Found, GetOptions, PutOptions, SetOptions, TypedError,
+};
 use dynamomini_collections as collections;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -720,9 +722,13 @@ impl<'a> NativeClient<'a> {
                 self.read(key, None).await;
                 return;
             }
-            25..45 => Command::Set(workload.unique_value()),
-            45..53 => Command::Delete,
-            53..65 => Command::PutIfAbsent(workload.unique_value()),
+            25..38 => {
+                self.modify(key).await;
+                return;
+            }
+            38..53 => Command::Set(workload.unique_value()),
+            53..60 => Command::Delete,
+            60..70 => Command::PutIfAbsent(workload.unique_value()),
             _ => {
                 self.saved = self.read_for_write(key).await;
                 if let Some(read) = self.saved.take_if(|_| self.rng.random_bool(0.75)) {
@@ -794,6 +800,43 @@ impl<'a> NativeClient<'a> {
         let tombstone_removable = self.workload.options.tombstones_removable && !read.found.exists();
         let command = Command::PutIfCurrent { context: read.id, value, tombstone_removable };
         self.write(read.key, command, Some(&read.found.context)).await
+    }
+
+    /// Runs `incr` or `expire`, unless the key has too many unresolved writes. The history has the equivalent Redis command.
+    async fn modify(&mut self, key: usize) {
+        let workload = self.workload;
+        if !workload.accepts_write(key) {
+            return;
+        }
+        let family = workload.keys.borrow().families[key];
+        let (command, amount): (&str, u32) = match self.rng.random_range(0..10) {
+            choice if choice < 7 && (choice == 0 || STRING_FAMILIES.contains(&family)) => {
+                ("INCRBY", self.rng.random_range(2..10))
+            }
+            9 if workload.options.expiry => ("PEXPIRE", SHORT_TTLS.choose(&mut self.rng).unwrap().parse().unwrap()),
+            _ => ("EXPIRE", LONG_TTL.parse().unwrap()),
+        };
+
+        let id =
+            workload.history.borrow_mut().invoke(&self.name, key, Command::redis(&format!("{command} {amount}")), &[]);
+        let client = self.client.with_timeout(workload.options.timeout);
+        let result = match command {
+            "INCRBY" => client.incr(key_name(key), amount.into()).await,
+            "PEXPIRE" => client.expire(key_name(key), Duration::from_millis(amount.into())).await.map(i64::from),
+            _ => client.expire(key_name(key), Duration::from_secs(amount.into())).await.map(i64::from),
+        };
+        let state_error = |prefix: &str| Outcome::Reply(Reply::Error(prefix.to_owned()));
+        let outcome = match result {
+            Ok(number) => Outcome::Reply(Reply::Integer(number)),
+            Err(TypedError::Client(error)) => failed_write_outcome(&error),
+            Err(TypedError::Decode { cause, .. }) if cause.to_string().contains("collection") => {
+                state_error(WRONG_TYPE)
+            }
+            Err(TypedError::Decode { .. }) => state_error(model::NOT_AN_INTEGER),
+            Err(TypedError::Aborted { .. }) => state_error(model::OVERFLOW),
+            Err(error) => Outcome::NotApplied(error.to_string()),
+        };
+        workload.history.borrow_mut().complete(id, outcome);
     }
 
     /// Runs a write unless the key has too many unresolved writes. Returns whether the outcome is definite.

@@ -3,6 +3,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use dynamomini::client::{Client, GetOptions, Json, OrMap, Typed, TypedError};
 use dynamomini::types::Consistency;
@@ -64,8 +65,10 @@ impl Shoppers {
     async fn step(&self, rng: &mut StdRng) {
         match rng.random_range(0..5) {
             0 => {
-                let result = self.client.incr(VISITS, 1).await;
-                self.increments.borrow_mut().push(outcome(&result));
+                // These calls share a request. The window outlasts the run and every clock jump.
+                let window = Duration::from_secs(10_000_000);
+                let results = tokio::join!(self.client.incr(VISITS, 1), self.client.incr_in_window(VISITS, 1, window));
+                self.increments.borrow_mut().extend([outcome(&results.0), outcome(&results.1)]);
             }
             1 | 2 => {
                 // Another shopper may see and remove the item before its insertion returns.

@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use bytes::Bytes;
-use dynamomini::client::{AtomicWrite, BoxError, Codec, GetOptions, Transaction, TypedError};
+use dynamomini::client::{AtomicWrite, BoxError, Codec, Transaction, TypedError};
 use dynamomini_collections::Value;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -94,7 +94,8 @@ impl Ledger {
         let latest = RefCell::new(Run::default());
         let invoked = self.simulation.elapsed();
 
-        let result = self.client.transaction_within(CLIENT_TIMEOUT, async |tx| {
+        let client = self.client.with_timeout(CLIENT_TIMEOUT);
+        let result = client.transaction(async |tx| {
             runs.set(runs.get() + 1);
             let mut run = Run::default();
             let result = self.take_steps(tx, &planned, &mut run).await;
@@ -150,12 +151,12 @@ impl Ledger {
             return;
         }
 
-        let mut write = AtomicWrite::new().timeout(CLIENT_TIMEOUT);
+        let client = self.client.with_timeout(CLIENT_TIMEOUT);
+        let mut write = AtomicWrite::new();
         let mut steps = Vec::new();
         let mut list = Vec::new();
         for key in [other, key] {
-            let options = GetOptions::default().timeout(CLIENT_TIMEOUT);
-            let Ok(found) = self.client.get_with(key_name(key), options).await else { return };
+            let Ok(found) = client.get(key_name(key)).await else { return };
             list = found.value().unwrap().map_or_else(Vec::new, |bytes| codec.decode(&bytes).unwrap());
             write = write.if_current(key_name(key), &found.context);
             steps.push(Step::Read { key, elements: list.clone() });
@@ -169,7 +170,7 @@ impl Ledger {
 
         let entry = self.journal.begin(0, &key_name(key), &format!("commit of {element}"));
         let invoked = entry.invoked;
-        let result = self.client.commit(write.set(key_name(key), codec.encode(&list).unwrap())).await;
+        let result = client.commit(write.set(key_name(key), codec.encode(&list).unwrap())).await;
         if !self.converts && self.width == 1 {
             let error = result.as_ref().err().filter(|error| !matches!(error, TypedError::ConditionFailed { .. }));
             self.journal.record(Entry {
