@@ -10,7 +10,7 @@ use dynamomini_coordinator::scope::{OwnedScope, Respond};
 use dynamomini_coordinator::{check_not_recreated, check_owners_are_upgraded, keyspace};
 use dynamomini_model::types::{ConflictPolicy, Namespace};
 use dynamomini_model::version::{Actor, Context, Dot};
-use dynamomini_wire::atomic::{Output, Transaction};
+use dynamomini_wire::atomic::{Output, Transaction, check_unreserved};
 use dynamomini_wire::blob;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::consensus::{Applied, Operation, Submission};
@@ -155,6 +155,7 @@ impl AtomicNamespaces {
             return Err(not_atomic(namespace));
         }
         request.validate()?;
+        request.keys().try_for_each(|key| check_unreserved(key))?;
         check_not_recreated(coordinator, &view, namespace, scope.borrow())?;
         // Any owner may become the sequencer. One that cannot decode a bundle would fail the other clients in it too.
         check_owners_are_upgraded(coordinator, &view, namespace, request.keys().next().map_or(&[], |key| key))

@@ -7,9 +7,8 @@ use dynamomini_model::types::Namespace;
 use dynamomini_model::version::RequestId;
 use serde::{Deserialize, Serialize};
 
-use crate::atomic::check_key;
 use crate::blob::Blob;
-use crate::error::{ServeError, check_value};
+use crate::error::{ServeError, check_key, check_value};
 
 /// A request that checks conditions, and then reads or writes keys, all in one atomic step.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -122,7 +121,7 @@ impl TransactRequest {
     /// Checks the keys, the values and the size of the request.
     ///
     /// # Errors
-    /// Fails if a key is empty or reserved, or if a limit is exceeded.
+    /// Fails if a key is empty, or if a limit is exceeded.
     pub fn validate(&self) -> Result<(), ServeError> {
         let counts = [("check", self.conditions.len()), ("read", self.reads().len()), ("write", self.changes().len())];
         for (verb, count) in counts {
