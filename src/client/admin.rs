@@ -242,6 +242,7 @@ impl Client {
         request: Request,
         deadline: Instant,
     ) -> Result<Reply, ClientError> {
+        self.inner.calls.wait_for_view(deadline).await?;
         if self.routes().table().is_none_or(|table| table.target_by_name(node).is_none()) {
             return Err(ClientError::Config(format!("unknown node {node}")));
         }

@@ -1,14 +1,12 @@
 //! Client settings and the initial connection.
 
-use std::collections::BTreeSet;
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use dynamomini_common::env::Env;
 use dynamomini_model::types::{ClusterName, Consistency, Namespace, NodeName, Site, Zone};
-use dynamomini_placement::view::ClusterView;
 use dynamomini_transport::link::LinkSettings;
 use dynamomini_transport::{BindConfig, Endpoint, EndpointKeys, Socket, TlsFiles, TlsMaterial, TransportSettings, tls};
 use futures_util::future::BoxFuture;
@@ -16,6 +14,7 @@ use rand::Rng;
 
 use crate::call::Calls;
 use crate::direct::ReadRoutes;
+use crate::discovery::{Discovery, Expected};
 use crate::hedge::HedgePolicy;
 use crate::modify::ModifyQueues;
 use crate::renewal::CertificateFiles;
@@ -50,6 +49,7 @@ pub struct ClientBuilder {
     hedging: Option<Hedging>,
     links: LinkSettings,
     transport: TransportSettings,
+    socket: Option<UdpSocket>,
     external: Option<(Endpoint, Env)>,
 }
 
@@ -71,6 +71,7 @@ impl ClientBuilder {
             hedging: Some(Hedging::default()),
             links: LinkSettings::default(),
             transport: TransportSettings { mtu_upper_bound: MTU_UPPER_BOUND, ..TransportSettings::default() },
+            socket: None,
             external: None,
         }
     }
@@ -189,6 +190,14 @@ impl ClientBuilder {
         self
     }
 
+    /// Uses this socket instead of binding one. The test kit recognizes the client by its address.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn socket(mut self, socket: UdpSocket) -> Self {
+        self.socket = Some(socket);
+        self
+    }
+
     /// Uses an existing endpoint and task environment, for example in a simulation.
     #[must_use]
     pub fn on(mut self, endpoint: Endpoint, env: Env) -> Self {
@@ -205,15 +214,56 @@ impl ClientBuilder {
         self.connect_boxed().await
     }
 
-    /// Boxes the future so that it is compiled once in this crate instead of in every dependent crate.
-    fn connect_boxed(self) -> BoxFuture<'static, Result<Client, ClientError>> {
-        Box::pin(self.connect_inner())
+    /// Like [`Self::connect`], but returns at once and connects in the background, so that a service can start while the
+    /// cluster is down.
+    ///
+    /// Until a node has responded, each operation waits for at most its timeout, and then fails with
+    /// [`ClientError::Unreachable`], which is retryable. It has then sent nothing. If the nodes reject this client, or the
+    /// settings do not fit the cluster, operations fail without waiting, with the error that `connect` would return. The
+    /// client keeps trying in either case. [`Client::refresh`] can serve as a readiness check.
+    ///
+    /// ```no_run
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// use dynamomini::client::ClientBuilder;
+    ///
+    /// let client = ClientBuilder::from_config("web/client.toml")?.connect_lazy()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Fails if the settings are invalid or lack the [cluster's name](Self::cluster), or if the caller does not run on a
+    /// tokio runtime.
+    pub fn connect_lazy(mut self) -> Result<Client, ClientError> {
+        let discovery = Discovery::new(self.expected(), &self.seeds)?;
+        let tls_files = self.tls_files.take();
+        let client = self.build(Some(Arc::new(discovery)))?;
+        start_background_tasks(&client, tls_files);
+        Ok(client)
     }
 
-    async fn connect_inner(self) -> Result<Client, ClientError> {
+    /// Boxes the future so that it is compiled once in this crate instead of in every dependent crate.
+    fn connect_boxed(mut self) -> BoxFuture<'static, Result<Client, ClientError>> {
+        Box::pin(async move {
+            let expected = self.expected();
+            let tls_files = self.tls_files.take();
+            let client = self.build(None)?;
+            let view = client.refresh().await?;
+            expected.check(&view)?;
+            start_background_tasks(&client, tls_files);
+            Ok(client)
+        })
+    }
+
+    fn expected(&self) -> Expected {
+        Expected { cluster: self.cluster.clone(), pinned: self.pinned.clone(), site: self.location.site.clone() }
+    }
+
+    /// Creates a client that has contacted no node yet.
+    fn build(self, discovery: Option<Arc<Discovery>>) -> Result<Client, ClientError> {
         let Self {
             tls,
-            tls_files,
+            tls_files: _,
             seeds,
             namespace,
             timeout,
@@ -227,6 +277,7 @@ impl ClientBuilder {
             hedging,
             links,
             transport,
+            socket,
             external,
         } = self;
         if seeds.is_empty() {
@@ -237,7 +288,7 @@ impl ClientBuilder {
             Some((endpoint, env)) => (endpoint, env, None),
             None => {
                 let runtime = HomeRuntime::current()?;
-                (bind(tls, transport, runtime.env())?, runtime.env().clone(), Some(runtime))
+                (bind(socket, tls, transport, runtime.env())?, runtime.env().clone(), Some(runtime))
             }
         };
         if !duplicate_packets {
@@ -246,16 +297,15 @@ impl ClientBuilder {
 
         let scope = env.child();
         let client_id = env.rng("client-session").next_u64();
-        let site = location.site.clone();
         let routes = Arc::new(Routes::new(endpoint, seeds, location, links, &scope));
 
         let inner = Inner {
-            calls: Calls::new(routes.clone(), HedgePolicy::new(hedging), scope.clone(), runtime),
+            calls: Calls::new(routes, HedgePolicy::new(hedging), scope.clone(), runtime, discovery),
             read_routes: ReadRoutes::new(direct_reads),
             update_queues: UpdateQueues::default(),
             modify_queues: ModifyQueues::default(),
             env,
-            scope: scope.clone(),
+            scope,
             client_id,
             sequence: AtomicU64::new(1),
             trace_counter: AtomicU64::new(0),
@@ -266,53 +316,33 @@ impl ClientBuilder {
             cluster,
         };
 
-        let client = Client {
-            inner: Arc::new(inner),
-            namespace,
-            has_sloppy_reads: false,
-            waits_for_owners: false,
-            timeout: None,
-        };
-        client.refresh().await?;
-        scope.spawn("client/watch", members::poll_view(routes.clone(), scope.clone()));
-        if let Some(files) = tls_files {
-            let env = scope.clone();
-            scope.spawn("client/renewal", async move {
-                env.until_stopped(files.reload_forever(routes.endpoint(), &env)).await;
-            });
-        }
-
-        if let Some(name) = &client.inner.pinned
-            && client.view().members().values().all(|member| member.name != *name)
-        {
-            let view = client.view();
-            let mut member_names: Vec<&str> = view.members().values().map(|member| member.name.as_str()).collect();
-            member_names.sort_unstable();
-            let message = format!("unknown node {name}; the cluster's members are {}", member_names.join(", "));
-            return Err(ClientError::Config(message));
-        }
-        if let Some(site) = site {
-            check_site(&client.view(), &site)?;
-        }
-        Ok(client)
+        Ok(Client { inner: Arc::new(inner), namespace, has_sloppy_reads: false, waits_for_owners: false, timeout: None })
     }
 }
 
-/// Rejects a site that has no members, because its name is probably mistyped.
-fn check_site(view: &ClusterView, site: &Site) -> Result<(), ClientError> {
-    let sites: BTreeSet<Site> = view.members().values().map(|member| member.zone.site()).collect();
-    if sites.contains(site) {
-        return Ok(());
+/// Starts the tasks that keep the cluster view and the certificates up to date.
+fn start_background_tasks(client: &Client, tls_files: Option<CertificateFiles>) {
+    let Calls { routes, discovery, scope, .. } = &client.inner.calls;
+    scope.spawn("client/watch", members::poll_view(routes.clone(), discovery.clone(), scope.clone()));
+    if let Some(files) = tls_files {
+        let routes = routes.clone();
+        let env = scope.clone();
+        scope.spawn("client/renewal", async move {
+            env.until_stopped(files.reload_forever(routes.endpoint(), &env)).await;
+        });
     }
-    let names: Vec<&str> = sites.iter().map(Site::as_str).collect();
-    Err(ClientError::Config(format!("unknown site {site}; the cluster's sites are {}", names.join(", "))))
 }
 
-/// Binds the client's QUIC endpoint to an ephemeral port, dual-stack if possible.
-fn bind(material: TlsMaterial, settings: TransportSettings, env: &Env) -> Result<Endpoint, ClientError> {
-    let bind = |address| {
+/// Binds the client's QUIC endpoint to `socket`, or else to an ephemeral port, dual-stack if possible.
+fn bind(
+    socket: Option<UdpSocket>,
+    material: TlsMaterial,
+    settings: TransportSettings,
+    env: &Env,
+) -> Result<Endpoint, ClientError> {
+    let bind = |socket| {
         let config = BindConfig {
-            socket: Socket::Address(address),
+            socket,
             material: material.clone(),
             provider: tls::ring_provider(),
             keys: EndpointKeys::generate(env),
@@ -321,7 +351,11 @@ fn bind(material: TlsMaterial, settings: TransportSettings, env: &Env) -> Result
         Endpoint::bind(config, env)
     };
 
-    // Fall back to IPv4 on hosts without IPv6.
-    let endpoint = bind(SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0))).or_else(|_| bind(([0, 0, 0, 0], 0).into()));
+    let endpoint = match socket {
+        Some(socket) => bind(Socket::Bound(socket)),
+        // Fall back to IPv4 on hosts without IPv6.
+        None => bind(Socket::Address(SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0))))
+            .or_else(|_| bind(Socket::Address(([0, 0, 0, 0], 0).into()))),
+    };
     endpoint.map_err(|error| ClientError::Config(error.to_string()))
 }

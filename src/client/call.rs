@@ -29,7 +29,8 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::Instrument;
 
 use crate::choose::NodeState;
-use crate::error::{ClientError, Unreachable};
+use crate::discovery::Discovery;
+use crate::error::{ClientError, Unreachable, failure_reason};
 use crate::hedge::{HedgePolicy, RequestShape};
 use crate::limits;
 use crate::metrics::OperationKind;
@@ -114,6 +115,8 @@ pub(crate) struct Calls {
     pub(crate) scope: Env,
     /// `None` if the application has supplied the endpoint and its environment.
     pub(crate) runtime: Option<HomeRuntime>,
+    /// `None` if the client is returned only once it has a cluster view.
+    pub(crate) discovery: Option<Arc<Discovery>>,
 }
 
 impl Calls {
@@ -122,9 +125,18 @@ impl Calls {
         hedge_policy: HedgePolicy,
         scope: Env,
         runtime: Option<HomeRuntime>,
+        discovery: Option<Arc<Discovery>>,
     ) -> Self {
         let permits = Semaphore::new(limits::CLIENT_OPERATIONS_MAX);
-        Self { routes, hedge_policy, permits, window: Window::default(), scope, runtime }
+        Self { routes, hedge_policy, permits, window: Window::default(), scope, runtime, discovery }
+    }
+
+    /// Waits until a client from `connect_lazy` has its first cluster view. Returns at once for any other client.
+    pub(crate) async fn wait_for_view(&self, deadline: Instant) -> Result<(), ClientError> {
+        let Some(discovery) = &self.discovery else { return Ok(()) };
+        self.check_runtime()?;
+        // Boxed to keep this future small, because most operations do not wait.
+        Box::pin(discovery.wait(&self.routes, &self.scope, deadline)).await
     }
 
     /// Fails if the client cannot work because a tokio runtime is missing.
@@ -209,8 +221,16 @@ impl<'a> Call<'a> {
     ///
     /// # Errors
     /// Returns the error that applies to all items without a final result.
-    pub(crate) async fn run(&self, order: NodeOrder<'a>, operation: &mut impl Operation) -> Result<(), ClientError> {
+    pub(crate) async fn run(
+        &self,
+        mut order: NodeOrder<'a>,
+        operation: &mut impl Operation,
+    ) -> Result<(), ClientError> {
         let called_at = Instant::now();
+        if order.view().is_none() {
+            self.calls.wait_for_view(self.deadline).await?;
+            order.next_round();
+        }
         let shape = operation.shape();
         let Admitted { permits: _permits, slot } = self.calls.admit(shape, self.deadline).await?;
         let started = Instant::now();
@@ -815,16 +835,6 @@ impl Failures {
                 ClientError::Unreachable(Unreachable { timed_out, maybe: may_have_applied, tried, trace: None })
             }
         }
-    }
-}
-
-/// Returns the error's reason without the node name, which the caller reports separately.
-fn failure_reason(error: NetError) -> String {
-    match error {
-        NetError::NotSent { reason, .. } | NetError::Refused { reason, .. } | NetError::Unanswered { reason, .. } => {
-            reason.to_string()
-        }
-        other => other.to_string(),
     }
 }
 

@@ -29,7 +29,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the file or the TLS files that it refers to are unreadable or invalid, or if [`ClientBuilder::connect`]
-    /// fails.
+    /// fails. To start while the cluster is down, use [`ClientBuilder::connect_lazy`].
     pub async fn from_config(file: impl AsRef<Path>) -> Result<Self, ClientError> {
         ClientBuilder::from_config(file)?.connect().await
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use dynamomini_model::types::{Invalid, TraceId};
 use dynamomini_placement::view::ViewError;
+use dynamomini_transport::NetError;
 use dynamomini_transport::tls::TlsError;
 use dynamomini_wire::error::{QuorumError, Reason, ServeError};
 
@@ -203,6 +204,16 @@ impl ClientError {
             Self::Condition(text) if may_have_applied => Self::Uncertain(ServeError::Condition(text)),
             other => other,
         }
+    }
+}
+
+/// Returns the error's reason without the node name, which the caller reports separately.
+pub(crate) fn failure_reason(error: NetError) -> String {
+    match error {
+        NetError::NotSent { reason, .. } | NetError::Refused { reason, .. } | NetError::Unanswered { reason, .. } => {
+            reason.to_string()
+        }
+        other => other.to_string(),
     }
 }
 

@@ -80,6 +80,7 @@ mod catalog;
 mod choose;
 mod config;
 mod direct;
+mod discovery;
 mod error;
 mod explain;
 mod hedge;
@@ -354,9 +355,11 @@ impl Client {
     }
 
     /// Returns the cached view of the cluster: members, namespaces and key ownership. A background task keeps the view
-    /// up to date.
+    /// up to date. Until a client from [`ClientBuilder::connect_lazy`] has reached a node, its view is empty.
     pub fn view(&self) -> Arc<ClusterView> {
-        self.routes().table().expect("a client is only returned after it has a cluster view").view.clone()
+        let known = self.routes().table().map(|table| table.view.clone());
+        let empty = || Some(self.inner.calls.discovery.as_ref()?.empty_view.clone());
+        known.or_else(empty).expect("`connect` returns a client only after it has a cluster view")
     }
 
     /// Fetches the cluster view from any available node, without waiting for the background update.
@@ -367,17 +370,7 @@ impl Client {
         let order = NodeOrder::new(self.routes(), Targets::Any, Strategy::Cheapest);
         let reply = self.call(self.deadline(None)).send(order, Request::View).await?;
         let Reply::View(info, revoked_nodes) = reply else { return Err(unexpected()) };
-
-        if let Some(expected) = &self.inner.cluster
-            && *expected != info.cluster
-        {
-            let message = format!(
-                "node {} belongs to cluster {}, not {expected}; check the cluster name and the node addresses",
-                info.node, info.cluster
-            );
-            return Err(ClientError::Config(message));
-        }
-
+        discovery::check_cluster(self.inner.cluster.as_ref(), &info)?;
         self.routes().install_view(info, revoked_nodes).await
     }
 

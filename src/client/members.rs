@@ -16,6 +16,7 @@ use rand::RngExt;
 use tokio::time::{Instant, sleep};
 
 use crate::choose::{NodeState, Strategy};
+use crate::discovery::{Discovery, SEED_TIMEOUT};
 use crate::order::{NodeOrder, Targets};
 use crate::route::{Routes, encode};
 use crate::target::Target;
@@ -29,12 +30,16 @@ const BACKOFF: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
 /// Extra time to wait for the response to a long poll, in addition to the time for which the node may hold the request.
 const GRACE: Duration = Duration::from_secs(1);
-/// Timeout for connecting to a seed and fetching its view.
-const SEED_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Keeps the routes up to date until the scope stops.
-pub(crate) async fn poll_view(routes: Arc<Routes>, scope: Env) {
-    scope.until_stopped(poll_view_forever(&routes, &scope)).await;
+/// Keeps the routes up to date until the scope stops. If there is no view yet, `discovery` fetches the first one.
+pub(crate) async fn poll_view(routes: Arc<Routes>, discovery: Option<Arc<Discovery>>, scope: Env) {
+    let work = async {
+        if let Some(discovery) = discovery {
+            discovery.run(&routes, &scope).await;
+        }
+        poll_view_forever(&routes, &scope).await;
+    };
+    scope.until_stopped(work).await;
 }
 
 async fn poll_view_forever(routes: &Routes, scope: &Env) {

@@ -237,7 +237,11 @@ impl Poller {
     }
 
     /// Fetches the current cursor of every node to form the starting position. At least one node must respond.
-    async fn fetch_start_position(self) -> Result<ResumeState, ClientError> {
+    async fn fetch_start_position(self, resume: Option<Arc<ResumeState>>) -> Result<ResumeState, ClientError> {
+        self.client.inner.calls.wait_for_view(self.client.deadline(None)).await?;
+        if let Some(resume) = resume {
+            return Ok(Arc::unwrap_or_clone(resume));
+        }
         let view = self.client.view();
         let targets = view.members().keys().filter_map(|node| Some((*node, self.target(&view, *node)?)));
         let polls: Vec<_> = targets.map(|(node, target)| self.poll_node(node, &target, None, START_TIMEOUT)).collect();
@@ -349,13 +353,14 @@ impl Watch {
         if self.view.is_none() {
             self.poller.check(self.returned.as_deref())?;
         }
-        if let Some(state) = &self.returned {
+        if let Some(state) = self.returned.as_ref().filter(|_| self.poller.client.routes().table().is_some()) {
             return Poll::Ready(Ok(Resume(state.clone())));
         }
 
         let poller = &self.poller;
-        let starting =
-            self.starting.get_or_insert_with(|| ReusableBoxFuture::new(poller.clone().fetch_start_position()));
+        let starting = self
+            .starting
+            .get_or_insert_with(|| ReusableBoxFuture::new(poller.clone().fetch_start_position(self.returned.clone())));
         let started = ready!(starting.poll(cx));
 
         self.starting = None;

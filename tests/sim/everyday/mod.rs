@@ -8,6 +8,7 @@ mod conditional_writes;
 mod counters;
 mod events;
 mod expiry;
+mod lazy_client;
 mod listing;
 mod locks;
 mod native_transactions;
