@@ -28,7 +28,7 @@
 //! ```
 //!
 //! The `client` feature builds the library without the server, the storage engines or the command line. The `json`
-//! feature adds `Client::json`.
+//! feature adds `Client::json`, and `testkit` adds a module of that name, which runs a cluster inside a test.
 //!
 //! | Task | API |
 //! |---|---|
@@ -53,6 +53,9 @@
 #[cfg(feature = "client")]
 #[doc(inline)]
 pub use dynamomini_client as client;
+#[cfg(feature = "testkit")]
+#[doc(inline)]
+pub use dynamomini_testkit as testkit;
 
 /// Names, consistency levels and namespace policies.
 pub mod types {

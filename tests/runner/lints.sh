@@ -48,9 +48,10 @@ quick_lints() {
 }
 
 lints() {
-    # Lint with all features first, so that the next two lints find most dependencies already checked.
+    # Lint with all features first, so that the next lints find most dependencies already checked.
     quick_lints
     step 'lint: client' cargo clippy --locked --package dynamomini --no-default-features --features client --lib -- -D warnings
+    step 'lint: test kit' cargo clippy --locked --package dynamomini --no-default-features --features testkit --lib -- -D warnings
     step 'lint: program' cargo clippy --locked --package dynamomini --no-default-features --features cli --lib -- -D warnings
     # `--example` enables the same dependency features as the tests do, so cargo reuses the dependencies that it has
     # checked.

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use dynamomini_client::{Client, ClientBuilder};
-use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::{Namespace, NodeName};
 use dynamomini_placement::redis_databases::is_created_on_demand;
+use dynamomini_testkit::node_state::NodeState;
 use dynamomini_transport::link::LinkSettings;
 use dynamomini_transport::{TlsFiles, TlsMaterial};
-use dynamomini_wire::examine::{NodeReport, NotReadyCause, PeerConnection, ReportScope};
+use dynamomini_wire::examine::PeerConnection;
 use dynamomini_wire::gossip::MemberState;
 use tokio::time::{Instant, sleep};
 
@@ -107,31 +107,14 @@ fn is_member(client: &Client, name: &NodeName) -> bool {
     client.view().info().members.iter().any(|member| member.name == *name)
 }
 
+/// Returns whether a node has started, is connected to all others, and reports all members as alive.
 async fn is_ready(client: &Client, name: &NodeName) -> bool {
-    client.report(name, ReportScope::Status).await.is_ok_and(|status| has_started(&status))
-        && has_found_members(client, name).await
+    let Ok(state) = NodeState::fetch(client, name).await else { return false };
+    state.has_started()
+        && state.peers().iter().all(PeerConnection::is_up)
+        && client.view().info().members.iter().all(|member| state.state_of(&member.name) == Some(MemberState::Alive))
 }
 
-/// Returns whether a node reports all members as alive. A node serves requests before gossip has found the other
-/// members. If a member crashed during that time, the node would omit it instead of reporting it as down.
-async fn has_found_members(client: &Client, name: &NodeName) -> bool {
-    let Ok(report) = client.members_seen_by(name).await else { return false };
-    let is_alive =
-        |name: &NodeName| report.members.iter().any(|seen| seen.name == *name && seen.state == MemberState::Alive);
-    client.view().info().members.iter().all(|member| is_alive(&member.name))
-}
-
-/// Returns whether a node has caught up, and has learned through gossip that the other members have too.
 async fn knows_all_have_caught_up(client: &Client, name: &NodeName) -> bool {
-    let catching_up = StorageHealth::CatchingUp.as_str();
-    let Ok(status) = client.report(name, ReportScope::Status).await else { return false };
-    let Ok(report) = client.members_seen_by(name).await else { return false };
-    status.storage.health != StorageHealth::CatchingUp
-        && report.members.iter().all(|member| member.storage != catching_up)
-}
-
-fn has_started(status: &NodeReport) -> bool {
-    status.stats.peers.iter().all(PeerConnection::is_up)
-        && !status.is_not_ready_because(NotReadyCause::StartupCheck)
-        && !status.is_not_ready_because(NotReadyCause::Conversion)
+    NodeState::fetch(client, name).await.is_ok_and(|state| state.knows_all_have_caught_up())
 }

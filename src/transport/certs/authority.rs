@@ -24,6 +24,7 @@ use crate::certs::{CertsError, store, verify};
 use crate::identity::Identity;
 use crate::limits;
 use crate::pem::describe_error;
+use crate::tls::{PemFile, TlsError, TlsMaterial, ring_provider};
 
 /// The file name of the CA certificate, which every node and client needs.
 pub const CA_CERT: &str = "ca.crt";
@@ -39,6 +40,19 @@ pub struct Issued {
     pub cert_pem: String,
     /// The private key (PKCS #8).
     pub key_pem: String,
+}
+
+impl Issued {
+    /// Loads the certificate and its key for an endpoint that trusts the CAs in `roots_pem`.
+    ///
+    /// # Errors
+    /// Fails if `roots_pem` holds no usable certificate.
+    pub fn material(&self, roots_pem: &str) -> Result<TlsMaterial, TlsError> {
+        let chain = PemFile { name: "the new certificate", bytes: self.cert_pem.as_bytes() };
+        let key = PemFile { name: "the new key", bytes: self.key_pem.as_bytes() };
+        let roots = PemFile { name: "tls.ca", bytes: roots_pem.as_bytes() };
+        TlsMaterial::from_pem(chain, key, roots, &ring_provider())
+    }
 }
 
 /// A certificate signing request for an external CA, and its private key, which is not sent to the CA.

@@ -1,27 +1,28 @@
 //! `dynamomini demo`: takes a temporary dev cluster through a partition, a conflict and the loss of a disk.
 //!
-//! This module starts and removes the cluster. `steps` has the demonstration itself, and `relay` the network that it
-//! partitions.
+//! This module starts and removes the cluster. `steps` has the demonstration itself. The network that it partitions is
+//! the relay of the test kit.
 
 mod narrator;
-mod relay;
 mod steps;
 
 use std::fs::DirBuilder;
+use std::net::Ipv4Addr;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail};
 use clap::ValueEnum;
+use dynamomini_testkit::relay::{Owner, Relay};
 use rand::Rng;
 
 use crate::Context;
 use crate::dev::cluster::Cluster;
 use crate::dev::demo::narrator::{Narrator, OutputClosed};
-use crate::dev::demo::relay::{Network, Relay};
 use crate::dev::directory::ClusterDir;
 use crate::dev::event::EventPrinter;
-use crate::dev::paths::ClusterPaths;
+use crate::dev::paths::{ClusterPaths, node_name};
+use crate::dev::ports::{NodePorts, Ports};
 use crate::dev::signals::Signals;
 use crate::dev::{ClusterOptions, Storage, cluster, files, ports, redis};
 
@@ -124,8 +125,8 @@ async fn run_cluster(
     })?;
     let paths = ClusterPaths { root: cluster_dir.root.clone() };
     let mut ports = ports::find(NODES)?;
-    let network = Network::default();
-    let relay = Relay::bind(&mut ports, NODES, network.clone())?;
+    let relay = Relay::start(&context.env);
+    advertise_relay(&relay, &mut ports).context("failed to bind a socket for the relay")?;
     files::create_certificates(context, &paths, &spec)?;
     files::write_configs(&paths, &spec, &ports)?;
     let settings = cluster::check(context, &paths, &spec)?;
@@ -133,20 +134,34 @@ async fn run_cluster(
 
     let mechanism = "Every node runs the same program, and there is no leader.";
     narrator.step("Start five nodes", mechanism).await?;
-    // The task ends with the runtime.
-    context.env.spawn("demo/relay", relay.run());
     let mut cluster = Cluster::new(paths, EventPrinter::Silent, &settings, &ports);
     let outcome = match cluster.start(&spec, &ports, program, signals).await {
         Ok(Some(file)) => tokio::select! {
             biased;
             _ = signals.next() => Err(interrupted()),
-            outcome = steps::run(&mut cluster, &file.nodes, &identity, network, narrator) => outcome,
+            outcome = steps::run(&mut cluster, &file.nodes, &identity, relay, narrator) => outcome,
         },
         Ok(None) => Err(interrupted()),
         Err(error) => Err(error),
     };
     cluster.kill(signals).await;
     outcome.with_context(|| narrator.describe_failure())
+}
+
+/// Binds the public sockets of the nodes, and records them as the ports to advertise.
+fn advertise_relay(relay: &Relay, ports: &mut Ports) -> std::io::Result<()> {
+    let expose = |owner, port| -> std::io::Result<u16> {
+        let public = relay.bind(owner)?;
+        relay.attach(public, (Ipv4Addr::LOCALHOST, port).into());
+        Ok(public.port())
+    };
+    for index in 0..NODES {
+        let private = ports.node(index);
+        let quic = expose(Owner::Quic(node_name(index)), private.quic)?;
+        let gossip = expose(Owner::Gossip(node_name(index)), private.gossip)?;
+        ports.advertise(index, NodePorts { quic, gossip, ..private });
+    }
+    Ok(())
 }
 
 fn interrupted() -> anyhow::Error {

@@ -9,6 +9,7 @@ use dynamomini_client::{BatchPut, CausalContext, Client, ClientError, PutOptions
 use dynamomini_common::env::millis;
 use dynamomini_model::types::{Consistency, Namespace, NodeName};
 use dynamomini_model::version::{Context, Dot};
+use dynamomini_testkit::relay::Relay;
 use dynamomini_transport::TlsFiles;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::examine::{ExamineReply, ExamineRequest, KeyContent, KeyState};
@@ -20,7 +21,6 @@ use tokio::time::{Instant, sleep};
 
 use crate::dev::cluster::Cluster;
 use crate::dev::demo::narrator::Narrator;
-use crate::dev::demo::relay::Network;
 use crate::dev::files::NodeEntry;
 use crate::dev::ready;
 use crate::output::count;
@@ -39,7 +39,7 @@ pub(super) async fn run(
     cluster: &mut Cluster,
     nodes: &[NodeEntry],
     identity: &TlsFiles,
-    network: Network,
+    network: Relay,
     narrator: &mut Narrator,
 ) -> anyhow::Result<()> {
     let mut demo = cluster.supervise(Demo::connect(nodes, identity, network, narrator)).await?;
@@ -63,7 +63,7 @@ pub(super) async fn run(
 
 struct Demo<'a> {
     narrator: &'a mut Narrator,
-    network: Network,
+    network: Relay,
     client: Client,
     versions: VersionFormat,
     nodes: Vec<NodeName>,
@@ -96,7 +96,7 @@ impl<'a> Demo<'a> {
     async fn connect(
         nodes: &[NodeEntry],
         identity: &TlsFiles,
-        network: Network,
+        network: Relay,
         narrator: &'a mut Narrator,
     ) -> anyhow::Result<Self> {
         // The duplicate of a hedged write can outlast the reply, and would leave hints when the network splits.
