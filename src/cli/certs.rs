@@ -15,7 +15,8 @@ use dynamomini_transport::certs::{Authority, CertsError, Subject, authority, sto
 use dynamomini_transport::grants::Grant;
 use serde_json::json;
 
-use crate::{Context, limits, output, revoke};
+use crate::client_bundle::Bundle;
+use crate::{Context, client_bundle, limits, output, revoke};
 
 /// The line of `.gitignore` that covers the private keys in its directory.
 const KEYS_RULE: &str = "/*.key";
@@ -63,13 +64,15 @@ enum Command {
         #[command(flatten)]
         days: Days,
     },
-    /// Issue a client certificate and key.
-    #[command(after_help = GRANT_HELP)]
+    /// Issue a client certificate and key. With --out, write all the files that an application needs.
+    #[command(after_help = format!("{GRANT_HELP}\n  dynamomini certs --dir cluster client web --grant 'orders:*' --out web"))]
     Client {
         #[command(flatten)]
         client: ClientArgs,
         #[command(flatten)]
         days: Days,
+        #[command(flatten)]
+        bundle: client_bundle::Args,
     },
     /// Issue an administrator certificate and key, which grant full access.
     #[command(after_help = "Example:\n  dynamomini certs admin alice --days 90")]
@@ -210,12 +213,15 @@ impl Args {
                 let algorithm = if ecdsa { Algorithm::Ecdsa } else { Algorithm::Ed25519 };
                 let ca = Authority::create_with(&context.env, &name, days, algorithm)?;
                 ca.save(&dir.path, dir.force)?;
-                dir.exclude_keys_from_git();
+                exclude_keys_from_git(&dir.path);
                 let (cert, key) = (dir.path.join(authority::CA_CERT), dir.path.join(authority::CA_KEY));
                 print_written(context, &format!("CA of cluster {name}"), &[&cert, &key])
             }
             Command::Node { node, days } => dir.issue(context, &node.subject()?, days),
-            Command::Client { client, days } => dir.issue(context, &client.subject()?, days),
+            Command::Client { client, days, bundle } => match &bundle.out {
+                None => dir.issue(context, &client.subject()?, days),
+                Some(out) => dir.issue_bundle(context, client, days, out, bundle.config),
+            },
             Command::Admin { name, days } => dir.issue(context, &Subject::admin(&name)?, days),
             Command::Request { subject, ecdsa } => dir.request(
                 context,
@@ -246,15 +252,33 @@ impl CertDir {
         let issued = Authority::load(&self.path)?.issue(&context.env, subject, days.days)?;
         let (cert, key) = self.files(subject, "crt");
         store::write_pair((&cert, &issued.cert_pem), (&key, &issued.key_pem), self.force)?;
-        self.exclude_keys_from_git();
+        exclude_keys_from_git(&self.path);
         print_written(context, &format!("certificate of {}", subject.identity()), &[&cert, &key])
+    }
+
+    fn issue_bundle(
+        &self,
+        context: &Context,
+        client: ClientArgs,
+        days: Days,
+        out: &Path,
+        config: Option<PathBuf>,
+    ) -> anyhow::Result<()> {
+        let namespace = client_bundle::only_namespace(&client.grants);
+        let subject = client.subject()?;
+        let issued = Authority::load(&self.path)?.issue(&context.env, &subject, days.days)?;
+        let bundle = Bundle::new(&context.env, issued, &self.path, config, namespace)?;
+        let files = bundle.write(out, self.force)?;
+        exclude_keys_from_git(out);
+        let description = format!("configuration of {} (namespace {})", subject.identity(), bundle.namespace());
+        print_written(context, &description, &files.each_ref().map(PathBuf::as_path))
     }
 
     fn request(&self, context: &Context, subject: &Subject, algorithm: Algorithm) -> anyhow::Result<()> {
         let requested = authority::request_with(subject, algorithm)?;
         let (csr, key) = self.files(subject, "csr");
         store::write_pair((&csr, &requested.csr_pem), (&key, &requested.key_pem), self.force)?;
-        self.exclude_keys_from_git();
+        exclude_keys_from_git(&self.path);
         print_written(context, &format!("signing request of {}", subject.identity()), &[&csr, &key])
     }
 
@@ -275,17 +299,17 @@ impl CertDir {
         print_written(context, "renewed certificate", &[file])
     }
 
-    /// Keeps Git from staging the private keys. The directory may hold other files of the user, so only keys are excluded.
-    fn exclude_keys_from_git(&self) {
-        let path = self.path.join(".gitignore");
-        if let Err(error) = add_keys_rule(&path) {
-            output::note(&format!("failed to add {KEYS_RULE} to {}: {error}; do not commit the key", path.display()));
-        }
-    }
-
     fn files(&self, subject: &Subject, extension: &str) -> (PathBuf, PathBuf) {
         let name = subject.identity().name();
         (self.path.join(format!("{name}.{extension}")), self.path.join(format!("{name}.key")))
+    }
+}
+
+/// Keeps Git from staging the private keys. The directory may hold other files of the user, so only keys are excluded.
+fn exclude_keys_from_git(dir: &Path) {
+    let path = dir.join(".gitignore");
+    if let Err(error) = add_keys_rule(&path) {
+        output::note(&format!("failed to add {KEYS_RULE} to {}: {error}; do not commit the key", path.display()));
     }
 }
 

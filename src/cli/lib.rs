@@ -9,6 +9,7 @@ mod backup;
 mod batch;
 mod bench;
 mod certs;
+mod client_bundle;
 mod cluster;
 mod collect;
 mod completions;

@@ -1,4 +1,4 @@
-//! The parts of a new cluster that `init` and `dev` both generate.
+//! The parts of a new cluster that `init`, `dev` and `certs` generate.
 
 use std::path::Path;
 
@@ -9,6 +9,8 @@ use dynamomini_transport::certs::{Authority, CertsError, Subject, authority, sto
 
 /// The name of the administrator.
 pub(super) const ADMIN: &str = "admin";
+/// The name of a generated client configuration.
+pub(super) const CLIENT_CONFIG: &str = "client.toml";
 /// The validity of a CA, in days.
 pub(super) const CA_DAYS: u32 = 3650;
 /// The keys and values in the table `redis` that `--sharded` sets.

@@ -20,10 +20,9 @@ use ring::rand::{SecureRandom, SystemRandom};
 use crate::init::node_config;
 use crate::init::node_config::{FOUNDING_TOKEN, REDIS_DIR, REDIS_SOCKET, USERS};
 use crate::init::plan::{ExistingCluster, HostEntry, LostNode, NewNode, Plan, Storage};
+use crate::provision::CLIENT_CONFIG;
 use crate::{limits, provision};
 
-/// The administrator's client configuration.
-pub(super) const CLIENT_CONFIG: &str = "client.toml";
 /// The password of the Redis user.
 pub(super) const PASSWORD: &str = "redis.password";
 /// The name of the Redis user. Clients that give only a password get this user.

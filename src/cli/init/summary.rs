@@ -7,9 +7,10 @@ use dynamomini_common::limits::REPLICAS_DEFAULT;
 use dynamomini_transport::certs::authority::{CA_CERT, CA_KEY};
 use serde::Serialize;
 
-use crate::init::directory::{CLIENT_CONFIG, PASSWORD, REDIS_USER};
+use crate::init::directory::{PASSWORD, REDIS_USER};
 use crate::init::plan::{NewNode, Plan, Storage};
 use crate::program::shell_quote;
+use crate::provision::CLIENT_CONFIG;
 use crate::{output, program};
 
 /// The result of a run. The field names appear in the JSON output, and must not change.
