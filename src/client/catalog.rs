@@ -148,7 +148,7 @@ impl Client {
         // Fetch the new view now, so that the next request goes directly to an owner of its key. If this fails, the
         // background long poll fetches the view later.
         match self.request_node(node, Request::View).await {
-            Ok(Reply::View(info, revoked_nodes)) => drop(self.routes().install_view(info, revoked_nodes).await?),
+            Ok(Reply::View(info, catalog)) => drop(self.routes().install_view(info, catalog).await?),
             _ => tracing::debug!(
                 target: LOG_TARGET, %node,
                 "failed to refresh the cluster view after changing the catalog"

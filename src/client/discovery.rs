@@ -148,8 +148,8 @@ impl Discovery {
     }
 
     async fn install(&self, routes: &Routes, scope: &Env, reply: Option<Reply>) -> Result<(), ClientError> {
-        let (info, revoked_nodes) = match reply {
-            Some(Reply::View(info, revoked_nodes)) => (info, revoked_nodes),
+        let (info, catalog) = match reply {
+            Some(Reply::View(info, catalog)) => (info, catalog),
             Some(Reply::Error(error)) => return Err(error.into()),
             _ => {
                 return Err(ClientError::Protocol("a seed sent no cluster view; upgrade it or this client".to_owned()));
@@ -157,7 +157,7 @@ impl Discovery {
         };
         let view = scope.blocking(move || ClusterView::new(info)).await.ok_or(ClientError::Closed)??;
         self.expected.check(&view)?;
-        routes.install_view(view.info().clone(), revoked_nodes).await.map(drop)
+        routes.install_view(view.info().clone(), catalog).await.map(drop)
     }
 
     /// Waits until the client has a view. Fails at once if the last attempt has shown that waiting cannot help.

@@ -369,9 +369,9 @@ impl Client {
     pub async fn refresh(&self) -> Result<Arc<ClusterView>, ClientError> {
         let order = NodeOrder::new(self.routes(), Targets::Any, Strategy::Cheapest);
         let reply = self.call(self.deadline(None)).send(order, Request::View).await?;
-        let Reply::View(info, revoked_nodes) = reply else { return Err(unexpected()) };
+        let Reply::View(info, catalog) = reply else { return Err(unexpected()) };
         discovery::check_cluster(self.inner.cluster.as_ref(), &info)?;
-        self.routes().install_view(info, revoked_nodes).await
+        self.routes().install_view(info, catalog).await
     }
 
     /// Waits for the in-flight operations of all clones to finish, for at most the client's operation timeout, and then

@@ -103,8 +103,8 @@ async fn fetch_view(routes: &Routes, node: &Target, request: Request, timeout: D
     let known = routes.table()?.view.clone();
     let request = Traced::untraced(request);
     let response = node.link.request(timeout, |frame| encode(&request, frame)).await.ok()?;
-    let (info, revoked_nodes) = match Reply::decode(&response).ok()? {
-        Reply::View(info, revoked_nodes) => (info, revoked_nodes),
+    let (info, catalog) = match Reply::decode(&response).ok()? {
+        Reply::View(info, catalog) => (info, catalog),
         Reply::Unchanged => return Some(false),
         _ => return None,
     };
@@ -123,7 +123,7 @@ async fn fetch_view(routes: &Routes, node: &Target, request: Request, timeout: D
         return None;
     }
 
-    match routes.install_view(info, revoked_nodes).await {
+    match routes.install_view(info, catalog).await {
         Ok(view) => Some(view.digest() != known.digest()),
         Err(error) => {
             tracing::warn!(
