@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use dynamomini_backup::jsonl;
-use dynamomini_client::{Change, Client, Resume, Watch, WatchOptions};
+use dynamomini_client::{Change, Client, Resume, Watch, WatchEvent, WatchOptions};
 use dynamomini_common::escape::escape;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
@@ -28,7 +28,7 @@ const SAVE_WHEN_IDLE: Duration = Duration::from_secs(60);
 #[command(
     after_help = "Runs until Ctrl-C, and continues if a node goes down. Every changed key is reported at least once \
 with its latest value. Intermediate values may be skipped, and a change may be reported twice. An expired key is \
-reported as deleted only if a read or command finds it.
+reported as deleted. A note on standard error says when too few nodes respond to see all changes, and when that has ended.
 
 Each change is printed as set<TAB>KEY or deleted<TAB>KEY, with unprintable bytes escaped. With --values, a write is \
 printed as set<TAB>KEY<TAB>VALUE. If the key has several concurrent values (siblings), each value gets its own line. \
@@ -36,9 +36,13 @@ With --json, each line has the same fields as in `scan --json`, and two more. \"
 deleted. \"resume\" is a token that you can pass to --from. The first JSON line marks the start of the watch, and \
 contains only \"resume\".
 
+With --current, the line loading precedes the current values, and the line loaded follows them. With --json, these lines \
+have the fields \"event\" and \"resume\". If the watch may have missed deletes, it loads the values again.
+
 Examples:
   dynamomini watch users/
   dynamomini watch cart: --values --state carts.watch
+  dynamomini watch price: --values --current
   dynamomini watch --json cart: | jq -r 'select(.found == false) | .key'"
 )]
 pub(crate) struct Args {
@@ -48,6 +52,9 @@ pub(crate) struct Args {
     /// Also print values.
     #[arg(long)]
     values: bool,
+    /// Print the existing keys first, unless the watch resumes.
+    #[arg(long)]
+    current: bool,
     /// Resume an earlier watch. RESUME is the token that the earlier watch printed to mark its position. The changes
     /// made since that position are printed first.
     #[arg(long, value_name = "RESUME", conflicts_with = "state")]
@@ -67,7 +74,7 @@ pub(crate) struct Args {
 
 impl Args {
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let Self { prefix, values, from, state, limit, encoding, connect } = self;
+        let Self { prefix, values, current, from, state, limit, encoding, connect } = self;
         let prefix = encoding.decode(&prefix)?;
         out_file::make_stdout_private()?;
         let _lock = match &state {
@@ -75,7 +82,7 @@ impl Args {
             None => None,
         };
         let saved = state.as_deref().map(load).transpose()?.flatten();
-        let options = WatchOptions { keys_only: !values, resume: from.or(saved) };
+        let options = WatchOptions { keys_only: !values, current_values: current, resume: from.or(saved) };
         connect.run(context, async |client: &Client, _| {
             let mut watch = client.watch(prefix, options);
             let mut printer =
@@ -153,7 +160,7 @@ impl Printer<'_> {
         let mut warned = false;
         let mut save_delay = SAVE_AFTER_CHANGE;
         while self.remaining > 0 {
-            let change = tokio::select! {
+            let event = tokio::select! {
                 biased;
                 _ = interrupt.recv() => {
                     // Save the newest token only if no changes are waiting in `text`. Those changes have not been
@@ -161,7 +168,7 @@ impl Printer<'_> {
                     watch.resume().filter(|_| text.is_empty()).map_or(Ok(true), |resume| self.print("", resume))?;
                     return Ok(());
                 }
-                change = watch.next() => change,
+                event = watch.next_event() => event?,
                 () = sleep(save_delay) => {
                     watch.resume().map_or(Ok(true), |resume| self.print("", resume))?;
                     save_delay = SAVE_WHEN_IDLE;
@@ -169,24 +176,28 @@ impl Printer<'_> {
                 }
             };
             if watch.lacks_deletes() && !std::mem::replace(&mut warned, true) {
-                output::note("the resume token is old, so some deletes may be missing; use scan to resynchronize");
+                output::note("the resume token is old, so some deletes may be missing; use --current to resynchronize");
             }
-            let change = match change {
-                Ok(Some(change)) => change,
-                Ok(None) => return Ok(()),
-                Err(error) if error.is_retryable() => {
-                    output::note(&format!("{error}; will retry"));
-                    continue;
+            match event {
+                None => return Ok(()),
+                Some(WatchEvent::Change(change)) => {
+                    self.remaining -= 1;
+                    text.push_str(&lines(is_json, self.values, &change));
                 }
-                Err(error) => return Err(error.into()),
-            };
+                Some(WatchEvent::Loading) => text.push_str(&marker(is_json, "loading", watch)),
+                Some(WatchEvent::Loaded) => text.push_str(&marker(is_json, "loaded", watch)),
+                Some(WatchEvent::Degraded(cause)) => {
+                    output::note(&format!("the watch cannot see all changes: {cause}; will retry"));
+                }
+                Some(WatchEvent::Recovered) => output::note("the watch sees all changes again"),
+            }
 
-            self.remaining -= 1;
             save_delay = SAVE_AFTER_CHANGE;
-            text.push_str(&lines(is_json, self.values, &change));
             // Flush before waiting for the next change.
-            if text.len() >= scan::FLUSH_BYTES || self.remaining == 0 || !watch.is_ready() {
-                if !self.print(&text, change.resume)? {
+            if (text.len() >= scan::FLUSH_BYTES || self.remaining == 0 || !watch.is_ready())
+                && let Some(resume) = watch.resume()
+            {
+                if !self.print(&text, resume)? {
                     return Ok(());
                 }
                 text.clear();
@@ -205,6 +216,15 @@ impl Printer<'_> {
         }
         self.last_token = Some(resume);
         Ok(true)
+    }
+}
+
+/// Formats the line that marks the start or the end of the current values.
+fn marker(is_json: bool, event: &str, watch: &Watch) -> String {
+    if is_json {
+        format!("{}\n", json!({"event": event, "resume": watch.resume().map(|resume| resume.to_string())}))
+    } else {
+        format!("{event}\n")
     }
 }
 

@@ -304,6 +304,7 @@ impl ClientBuilder {
             read_routes: ReadRoutes::new(direct_reads),
             update_queues: UpdateQueues::default(),
             modify_queues: ModifyQueues::default(),
+            watches: Arc::default(),
             env,
             scope,
             client_id,
@@ -316,7 +317,13 @@ impl ClientBuilder {
             cluster,
         };
 
-        Ok(Client { inner: Arc::new(inner), namespace, has_sloppy_reads: false, waits_for_owners: false, timeout: None })
+        Ok(Client {
+            inner: Arc::new(inner),
+            namespace,
+            has_sloppy_reads: false,
+            waits_for_owners: false,
+            timeout: None,
+        })
     }
 }
 

@@ -143,7 +143,7 @@ pub use typed::Json;
 pub use typed::{AtomicWrite, Transaction};
 pub use typed::{BoxError, Codec, Raw, Typed, TypedChange, TypedError, TypedScan, TypedWatch, Utf8};
 pub use value::{CausalContext, Found, GetOptions, PutOptions, Several, Sibling, Written};
-pub use watch::{Change, Resume, Watch, WatchOptions};
+pub use watch::{Change, Resume, Watch, WatchEvent, WatchOptions};
 
 use crate::batch::Gets;
 use crate::call::{Call, Calls, unexpected};
@@ -153,6 +153,7 @@ use crate::modify::ModifyQueues;
 use crate::order::{NodeOrder, Targets};
 use crate::route::Routes;
 use crate::typed::UpdateQueues;
+use crate::watch::SharedPolls;
 
 /// Timeout for each step of stopping the background tasks when the client closes.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -175,6 +176,7 @@ struct Inner {
     read_routes: ReadRoutes,
     update_queues: UpdateQueues,
     modify_queues: ModifyQueues,
+    watches: Arc<SharedPolls>,
     /// The environment that runs the endpoint's tasks.
     pub(crate) env: Env,
     /// The scope of this client's own background tasks.
@@ -349,7 +351,8 @@ impl Client {
         Scan::new(self.clone(), prefix.into(), options)
     }
 
-    /// Streams changes to keys with a prefix, starting now or from the resume token of an earlier watch.
+    /// Streams changes to keys with a prefix, starting now, with their current values or from the resume token of an
+    /// earlier watch.
     pub fn watch(&self, prefix: impl Into<Bytes>, options: WatchOptions) -> Watch {
         Watch::new(self.clone(), prefix.into(), options)
     }

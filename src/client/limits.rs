@@ -2,8 +2,10 @@
 
 pub use dynamomini_common::limits::*;
 
-/// Number of keys for which a watch remembers the last delivered state, to drop the duplicates from other owners.
-pub(crate) const WATCHED_KEYS_MAX: usize = 64 * 1024;
+/// Memory in which a watch remembers the last delivered version of recent keys, to drop the duplicates from other owners.
+pub(crate) const WATCH_RECENT_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Number of replies from one node that a shared poll queues for a watch. A slower watch catches up with its own polls.
+pub(crate) const WATCH_QUEUED_REPLIES_MAX: usize = 4;
 /// Maximum length of a watch's resume token.
 pub(crate) const RESUME_TOKEN_MAX: usize = 256 * 1024;
 /// Number of reads and writes that a client sends concurrently however slow the cluster is. The client sends more as

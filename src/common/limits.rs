@@ -74,8 +74,10 @@ pub const COMPRESSED_FRAME_MAX: usize = 1024 * 1024;
 pub const BULK_REQUEST_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Maximum number of lanes that a peer may open on a connection.
 pub const LANES_MAX: u32 = 16;
-/// Maximum duration of a long poll for the cluster view.
+/// Maximum duration of a long poll for the cluster view or for changes to keys.
 pub const WATCH_MAX: Duration = Duration::from_secs(30);
+/// Maximum number of watches of one client, and therefore of the prefixes in a poll that they share.
+pub const CLIENT_WATCHES_MAX: usize = 1024;
 /// Maximum number of connections that a node accepts, from clients and peers together.
 pub const CONNECTIONS_MAX: usize = 10_000;
 /// Minimum interval between checks of the connections that have requests in flight.

@@ -1,30 +1,37 @@
 //! Serves watches: reports the keys that have changed on this node.
 //!
-//! A client polls every node, and each node reports the changes in its own store. A change is therefore reported by the
-//! first owner that stores it. If that owner goes down, another owner reports the change.
+//! A client polls every node, and each node reports the changes in its own store. A change is therefore reported by every
+//! owner, and none of them is indispensable. The key's preferred owner responds at once, and the others a little later.
 //!
 //! The client keeps one *watermark* per coordinating node: the timestamp up to which it has seen that node's writes.
 //! Each version is compared with the watermark for the node that coordinated the write. If the version is later, it is
 //! new to the client. The time at which the version arrived on this node does not matter. A version that arrives late
 //! (by a hint, anti-entropy or an ownership change) is therefore still reported.
 //!
-//! A consensus proposal in the store may still lose, so the node [settles](super::settle) its key, and reports the chosen
-//! state. Restored versions keep their old timestamps, so the time of the restore decides whether they are new.
+//! The local record may be outdated, or hold a write that will still lose. The node therefore reports the result of a
+//! read that leaves its state on a majority: a [linearizable](super::settle) read, or in an atomic namespace a read with
+//! repair. A poll thus never returns an older state than one that the client had received before it sent the poll.
+//! Restored versions keep their old timestamps, so the time of the restore decides whether they are new.
 //!
 //! A node normally finds changes in its *journal*, a list of the recently changed keys. If the client's offset is no
 //! longer in the journal, the node scans its records instead, so a resume token never expires. A response carries the
 //! current state of a key rather than each write, so a slow client sees only the latest state.
 //!
-//! A node that was down may report an old value after another node has already reported the newer value. To correct
-//! this, a node reports every write that replaces one of its records, even if the client has already seen that write.
-//! The last report of a key is therefore the state to which the owners converge. A retry or a read may propose a value
-//! again without changing it. That is not reported if the value is older than the watch.
+//! A namespace whose R is below a majority needs no majority for a watch either. There, a node that was down may report
+//! an old value after another node has already reported the newer value. To correct this, a node reports every write that
+//! replaces one of its records, even if the client has already seen that write. The last report of a key is therefore the
+//! state to which the owners converge. A retry or a read may propose a value again without changing it. That is not
+//! reported if the value is older than the watch.
 //!
 //! Unlike the journal, a scan cannot tell whether a record replaced an older record. A scan therefore reads each
-//! changed key from a majority of the owners. It also repeats the changes that were made in the minute before the
-//! client's watermark.
+//! changed key from a majority of the owners at any level. It also repeats the changes that were made in the minute before
+//! the client's watermark.
 
-use std::collections::BTreeSet;
+mod polls;
+mod prefixes;
+
+use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,7 +39,7 @@ use bytes::Bytes;
 use dynamomini_common::env::millis;
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::keyspace::Keyspace;
-use dynamomini_model::types::{Bucket, NodeId};
+use dynamomini_model::types::{Bucket, Namespace, NodeId};
 use dynamomini_model::version::{Actor, Siblings, Stamp, Version};
 use dynamomini_model::{internal_key, record};
 use dynamomini_placement::quorum::Quorum;
@@ -44,13 +51,18 @@ use dynamomini_storage::StorageKey;
 use dynamomini_transport::Peer;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::changes::{
-    ChangesReply, ChangesRequest, Continuation, JournalOffset, NodeCursor, RecordScan, WatchPosition, Watermark,
+    Backlog, ChangesReply, ChangesRequest, Continuation, JournalChanges, JournalItem, JournalOffset, NodeCursor,
+    RecordScan, SharedPoll, WatchPosition, Watermark,
 };
 use dynamomini_wire::error::{ServeError, Verb};
 use dynamomini_wire::rpc::{KeyRead, ScanCursor};
 use futures_util::future::{BoxFuture, try_join_all};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
+pub use self::polls::Polls;
+use self::prefixes::Prefixes;
+use crate::consensus::preferred_owner;
+use crate::expiry::ExpiredRead;
 use crate::read_level::{ReadLevel, ReadMode};
 use crate::scope::RequestScope;
 use crate::{Coordinator, get, keyspace, limits, policy, quorum, records, ring, settle};
@@ -58,6 +70,9 @@ use crate::{Coordinator, get, keyspace, limits, policy, quorum, records, ring, s
 /// The time to wait after a change before responding. Further changes can join the same response, which reduces the
 /// number of responses under load.
 const COALESCE_DELAY: Duration = Duration::from_millis(10);
+/// The time for which a node holds back changes that the keys' preferred owners report too. Without this delay, each change
+/// would cost a client one poll for every owner.
+const DUPLICATE_DELAY: Duration = Duration::from_millis(200);
 /// The longest time that a new watch waits for the writes that this node is storing. If a write takes longer, the watch
 /// may report it.
 const START_WAIT_MAX: Duration = Duration::from_millis(500);
@@ -83,20 +98,34 @@ enum ChangeSource {
     Scanned,
 }
 
-impl ChangeSource {
-    /// Returns the source of a key whose first entry in `page` is `first`.
-    fn in_journal(first: &JournalEntry, page: &JournalPage) -> Self {
-        let changes_key =
-            |entry: &JournalEntry| entry.kind != WriteKind::Repeated && entry.storage_key == first.storage_key;
-        match first.kind {
-            WriteKind::Created => Self::Created,
-            WriteKind::Repeated if !page.entries.iter().any(|(_, entry)| changes_key(entry)) => Self::Repeated,
-            WriteKind::Repeated | WriteKind::Replaced => Self::Replaced,
+/// The entries of one key in a page of the journal.
+struct KeyEntries {
+    source: ChangeSource,
+    /// The sequence numbers of the first and the last entry.
+    first: u64,
+    last: u64,
+}
+
+impl KeyEntries {
+    fn by_key(page: &JournalPage) -> BTreeMap<&StorageKey, Self> {
+        let mut keys = BTreeMap::new();
+        for (JournalOffset { number, .. }, JournalEntry { storage_key, kind, .. }) in &page.entries {
+            let source = match kind {
+                WriteKind::Created => ChangeSource::Created,
+                WriteKind::Replaced => ChangeSource::Replaced,
+                WriteKind::Repeated => ChangeSource::Repeated,
+            };
+            let entries = keys.entry(storage_key).or_insert(Self { source, first: *number, last: *number });
+            entries.last = *number;
+            if entries.source == ChangeSource::Repeated && source != ChangeSource::Repeated {
+                entries.source = ChangeSource::Replaced;
+            }
         }
+        keys
     }
 }
 
-/// Waits for changes and returns them.
+/// Serves a poll of one watch.
 pub fn changes<'a>(
     coordinator: &'a Arc<Coordinator>,
     peer: &'a Peer,
@@ -104,85 +133,98 @@ pub fn changes<'a>(
     scope: RequestScope<'a>,
 ) -> BoxFuture<'a, Result<ChangesReply, ServeError>> {
     Box::pin(async move {
-        let Ok(_permit) = coordinator.replica.journal().watcher_permits.try_acquire() else {
-            let max = limits::KEY_WATCHERS_MAX;
-            return Err(ServeError::Limit(
-                format!("this node already serves {max} key watches, which is the limit").into(),
-            ));
-        };
+        let ChangesRequest { namespace, prefix, position, record_scan, keys_only, no_wait } = request;
+        let polls = &coordinator.watch_polls;
+        let _permit = if no_wait { polls.admit_reading(scope.deadline).await? } else { polls.admit_waiting()? };
+        let deadline = scope.deadline.min(Instant::now() + limits::WATCH_MAX);
 
-        let unavailable = |reason: &str| Err(ServeError::Unavailable(reason.into()));
-        tokio::select! {
-            biased;
-            () = coordinator.env.stopped() => unavailable("the node is shutting down"),
-            () = peer.closed() => unavailable("the connection was closed"),
-            done = poll_changes(coordinator, request, scope) => done,
-        }
+        let respond = async {
+            let Some(known) = &position else {
+                let continuation = Continuation::Journal(start_cursor(coordinator, deadline).await);
+                return Ok(ChangesReply {
+                    items: Vec::new(),
+                    continuation,
+                    lacks_deletes: false,
+                    backlog: Backlog::Empty,
+                });
+            };
+            let poll = WatchPoll::new(coordinator, &namespace, known, keys_only, scope)?;
+            if let Some(record_scan) = record_scan {
+                return poll.scan(&prefix, record_scan).await;
+            }
+
+            let lacks_deletes = poll.lacks_deletes();
+            let wait = async {
+                if !no_wait {
+                    sleep_until(deadline).await;
+                }
+            };
+            let Some((changes, backlog)) = poll.follow_journal(&[prefix], wait).await? else {
+                return Ok(poll.begin_scan());
+            };
+            let items = changes.items.into_iter().map(|item| (item.key, item.read)).collect();
+            Ok(ChangesReply { items, continuation: Continuation::Journal(changes.cursor), lacks_deletes, backlog })
+        };
+        while_readable(coordinator, peer, &namespace, deadline, Box::pin(respond)).await
     })
 }
 
-async fn poll_changes(
-    coordinator: &Arc<Coordinator>,
-    request: ChangesRequest,
-    scope: RequestScope<'_>,
-) -> Result<ChangesReply, ServeError> {
-    let deadline = scope.deadline.min(Instant::now() + limits::WATCH_MAX);
-    policy(&coordinator.view(), &request.namespace)?;
-    let epoch = coordinator.replica.wait_until_readable(ReadScope::All, deadline).await?;
-    let response = wait_for_changes(coordinator, request, scope, deadline).await?;
-    coordinator.replica.check_still_readable(ReadScope::All, epoch).map(|()| response)
+/// Serves a poll of several watches. Returns `None` if each of them must catch up with its own polls.
+pub fn shared_poll<'a>(
+    coordinator: &'a Arc<Coordinator>,
+    peer: &'a Peer,
+    request: SharedPoll,
+    scope: RequestScope<'a>,
+) -> BoxFuture<'a, Result<Option<JournalChanges>, ServeError>> {
+    Box::pin(async move {
+        let SharedPoll { id, namespace, prefixes, position, keys_only } = request;
+        if !(1..=limits::CLIENT_WATCHES_MAX).contains(&prefixes.len()) {
+            let max = limits::CLIENT_WATCHES_MAX;
+            return Err(ServeError::Invalid(format!("a poll needs 1 to {max} prefixes, but has {}", prefixes.len())));
+        }
+        let _permit = coordinator.watch_polls.admit_waiting()?;
+        let mut registration = coordinator.watch_polls.register(peer, id);
+        let deadline = scope.deadline.min(Instant::now() + limits::WATCH_MAX);
+
+        let respond = async {
+            let poll = WatchPoll::new(coordinator, &namespace, &position, keys_only, scope)?;
+            if poll.lacks_deletes() {
+                return Ok(None);
+            }
+            let wait = async {
+                tokio::select! {
+                    biased;
+                    _ = &mut registration.ended => {}
+                    () = sleep_until(deadline) => {}
+                }
+            };
+            Ok(poll.follow_journal(&prefixes, wait).await?.map(|(changes, _)| changes))
+        };
+        while_readable(coordinator, peer, &namespace, deadline, Box::pin(respond)).await
+    })
 }
 
-async fn wait_for_changes(
-    coordinator: &Arc<Coordinator>,
-    request: ChangesRequest,
-    scope: RequestScope<'_>,
+/// Runs `respond` once the replica is readable. Fails if the replica loses data meanwhile, the node stops or the
+/// connection closes.
+async fn while_readable<T>(
+    coordinator: &Coordinator,
+    peer: &Peer,
+    namespace: &Namespace,
     deadline: Instant,
-) -> Result<ChangesReply, ServeError> {
-    let ChangesRequest { namespace: _, prefix: _, position: known, record_scan: reading, keys_only } = &request;
-    let Some(known) = known else {
-        return Ok(ChangesReply {
-            items: Vec::new(),
-            continuation: Continuation::Journal(start_cursor(coordinator, deadline).await),
-            lacks_deletes: false,
-        });
+    respond: BoxFuture<'_, Result<T, ServeError>>,
+) -> Result<T, ServeError> {
+    let checked = async {
+        policy(&coordinator.view(), namespace)?;
+        let epoch = coordinator.replica.wait_until_readable(ReadScope::All, deadline).await?;
+        let response = respond.await?;
+        coordinator.replica.check_still_readable(ReadScope::All, epoch).map(|()| response)
     };
-    if !known.is_valid() {
-        return Err(ServeError::Invalid("the resume token is malformed".to_owned()));
-    }
-
-    let keyspace = keyspace(&coordinator.view(), &request.namespace)?.clone();
-    let prefix = keyspace.key(&request.prefix);
-    let poll = WatchPoll { coordinator, request: &request, keyspace, prefix, known, keys_only: *keys_only, scope };
-    if let Some(record_scan) = reading {
-        return poll.scan(record_scan.clone()).await;
-    }
-
-    let node_cursor = known.cursor(coordinator.id);
-    let mut offset = node_cursor.filter(|node_cursor| !node_cursor.needs_scan).map(|node_cursor| node_cursor.offset);
-    loop {
-        let mut changed = std::pin::pin!(coordinator.replica.journal().changed());
-        // Register before polling the journal, so that no change is missed.
-        changed.as_mut().enable();
-        let page = offset.and_then(|offset| coordinator.replica.changes_since(offset, &poll.prefix));
-        let Some(page) = page else {
-            return Ok(poll.begin_scan(node_cursor));
-        };
-
-        let more = page.more;
-        let (items, node_cursor) = poll.read_journal(page).await?;
-        if !items.is_empty() || Instant::now() >= deadline {
-            return Ok(ChangesReply { items, continuation: Continuation::Journal(node_cursor), lacks_deletes: false });
-        }
-        offset = Some(node_cursor.offset);
-        if more {
-            continue;
-        }
-        tokio::select! {
-            biased;
-            () = sleep_until(deadline) => {}
-            () = changed => sleep(COALESCE_DELAY).await,
-        }
+    let unavailable = |reason: &str| Err(ServeError::Unavailable(reason.into()));
+    tokio::select! {
+        biased;
+        () = coordinator.env.stopped() => unavailable("the node is shutting down"),
+        () = peer.closed() => unavailable("the connection was closed"),
+        response = checked => response,
     }
 }
 
@@ -212,47 +254,138 @@ fn current_cursor(base: &NodeHandles) -> NodeCursor {
 /// One watch request that is being served.
 struct WatchPoll<'a> {
     coordinator: &'a Arc<Coordinator>,
-    request: &'a ChangesRequest,
+    namespace: &'a Namespace,
     keyspace: Keyspace,
-    /// The prefix of the namespaced keys.
-    prefix: Bytes,
     known: &'a WatchPosition,
     keys_only: bool,
     scope: RequestScope<'a>,
 }
 
-/// Changed keys with their current values.
-type Items = Vec<(Blob, KeyRead)>;
+/// A changed key with its current values.
+type Item = (Blob, KeyRead);
 
-fn size(items: &Items) -> usize {
-    let item_size = |(key, found): &(Blob, KeyRead)| {
-        key.len() + found.siblings.iter().map(|sibling| sibling.value.len()).sum::<usize>()
-    };
-    items.iter().map(item_size).sum()
+fn size((key, read): &Item) -> usize {
+    key.len() + read.siblings.iter().map(|sibling| sibling.value.len()).sum::<usize>()
 }
 
-impl WatchPoll<'_> {
+impl<'a> WatchPoll<'a> {
+    fn new(
+        coordinator: &'a Arc<Coordinator>,
+        namespace: &'a Namespace,
+        known: &'a WatchPosition,
+        keys_only: bool,
+        scope: RequestScope<'a>,
+    ) -> Result<Self, ServeError> {
+        if !known.is_valid() {
+            return Err(ServeError::Invalid("the resume token is malformed".to_owned()));
+        }
+        let keyspace = keyspace(&coordinator.view(), namespace)?.clone();
+        coordinator.watch_polls.mark_watched(&keyspace);
+        Ok(Self { coordinator, namespace, keyspace, known, keys_only, scope })
+    }
+
+    /// Reads the journal until it has changes to report or `wait` ends. Returns `None` if the journal does not cover the
+    /// client's offset.
+    async fn follow_journal(
+        &self,
+        prefixes: &[Blob],
+        wait: impl Future<Output = ()>,
+    ) -> Result<Option<(JournalChanges, Backlog)>, ServeError> {
+        let replica = &self.coordinator.replica;
+        let Some(cursor) = self.known.cursor(self.coordinator.id).filter(|cursor| !cursor.needs_scan) else {
+            return Ok(None);
+        };
+        let prefixes = Prefixes::new(prefixes.iter().map(|prefix| self.keyspace.key(prefix)).collect());
+        let mut offset = cursor.offset;
+        let mut wait = pin!(wait);
+        let mut has_waited = false;
+
+        loop {
+            if !has_waited {
+                tokio::select! {
+                    biased;
+                    () = &mut wait => has_waited = true,
+                    () = self.wait_for_entries(&mut offset, &prefixes) => {}
+                }
+            }
+            let Some(page) = replica.changes_since(offset, |key| prefixes.matches(key)) else { return Ok(None) };
+            let changes = self.read_journal(&page).await?;
+            offset = changes.cursor.offset;
+            if !changes.items.is_empty() || has_waited {
+                let backlog = if page.more || offset != page.next { Backlog::Remaining } else { Backlog::Empty };
+                return Ok(Some((changes, backlog)));
+            }
+        }
+    }
+
+    /// Waits until the journal has entries that are due to be reported, or no longer covers `offset`. Moves `offset` past the
+    /// entries that match no prefix.
+    async fn wait_for_entries(&self, offset: &mut JournalOffset, prefixes: &Prefixes) {
+        let replica = &self.coordinator.replica;
+        let mut examined = *offset;
+        let mut held_until = None;
+        loop {
+            let mut changed = pin!(replica.journal().changed());
+            // Register before polling the journal, so that no change is missed.
+            changed.as_mut().enable();
+            let Some(page) = replica.changes_since(examined, |key| prefixes.matches(key)) else { return };
+            if page.more || !page.entries.iter().all(|(_, entry)| self.is_duplicate(&entry.storage_key)) {
+                return;
+            }
+            examined = page.next;
+            if held_until.is_none() && page.entries.is_empty() {
+                *offset = page.next;
+                changed.await;
+            } else {
+                let until = *held_until.get_or_insert_with(|| Instant::now() + DUPLICATE_DELAY);
+                if Instant::now() >= until || timeout_at(until, changed).await.is_err() {
+                    return;
+                }
+            }
+            sleep(COALESCE_DELAY).await;
+        }
+    }
+
+    /// Checks whether another node in this site is the preferred owner of a key, and so reports its changes at once.
+    fn is_duplicate(&self, key: &StorageKey) -> bool {
+        let coordinator = self.coordinator;
+        let view = coordinator.view();
+        let Some(ring) = view.ring_of(self.namespace) else { return false };
+        let owners = ring.preference_list(coordinator.locator.partition_in(ring, key));
+        preferred_owner(coordinator, owners).is_some_and(|(_, node)| node != coordinator.id && !view.is_remote(node))
+    }
+
     /// Returns the journal entries that are new to the client, and the cursor after them.
-    async fn read_journal(&self, page: JournalPage) -> Result<(Items, NodeCursor), ServeError> {
-        let mut items = Items::new();
-        let mut visited_keys = BTreeSet::new();
+    async fn read_journal(&self, page: &JournalPage) -> Result<JournalChanges, ServeError> {
+        let keys = KeyEntries::by_key(page);
+        let mut items = Vec::new();
+        let mut bytes = 0;
         let started = Instant::now();
 
         for chunk in page.entries.chunks(CONCURRENCY) {
             let is_overdue = !items.is_empty() && started.elapsed() >= READ_SLICE;
             if let Some((offset, entry)) = chunk.first()
-                && (is_overdue || size(&items) >= limits::SCAN_PAGE_BYTES)
+                && (is_overdue || bytes >= limits::SCAN_PAGE_BYTES)
             {
                 let watermark = entry.before.min(page.watermark);
-                return Ok((items, self.node_cursor(watermark, *offset)));
+                return Ok(JournalChanges { items, cursor: self.node_cursor(watermark, *offset) });
             }
 
-            let new = chunk.iter().filter(|(_, entry)| visited_keys.insert(&entry.storage_key));
-            let storage_keys =
-                new.map(|(_, entry)| (entry.storage_key.clone(), ChangeSource::in_journal(entry, &page)));
-            items.extend(self.changed_items(storage_keys.collect()).await?);
+            let mut new_keys = Vec::new();
+            for (offset, entry) in chunk {
+                let entries = &keys[&entry.storage_key];
+                if entries.first == offset.number {
+                    new_keys.push((entry.storage_key.clone(), entries.source));
+                }
+            }
+            for ((storage_key, _), item) in new_keys.iter().zip(self.changed_items(&new_keys).await?) {
+                let Some(item) = item else { continue };
+                bytes += size(&item);
+                let (key, read) = item;
+                items.push(JournalItem { number: keys[storage_key].last, key, read });
+            }
         }
-        Ok((items, self.node_cursor(page.watermark, page.next)))
+        Ok(JournalChanges { items, cursor: self.node_cursor(page.watermark, page.next) })
     }
 
     fn node_cursor(&self, watermark: Watermark, offset: JournalOffset) -> NodeCursor {
@@ -262,16 +395,19 @@ impl WatchPoll<'_> {
     /// Tells the client to start a scan. The reply includes the journal offset from which to continue after the scan,
     /// and the client saves this offset before the scan reports any record. A write to an already scanned record is
     /// therefore reported later from the journal. This holds even if the scan is interrupted and restarted.
-    fn begin_scan(&self, node_cursor: Option<&NodeCursor>) -> ChangesReply {
+    fn begin_scan(&self) -> ChangesReply {
+        let node_cursor = self.known.cursor(self.coordinator.id);
         let then = current_cursor(self.coordinator);
         let scan_start = node_cursor.filter(|node_cursor| node_cursor.needs_scan).map(|node_cursor| node_cursor.offset);
-        let scan_start = scan_start.filter(|offset| self.coordinator.replica.changes_since(*offset, b"").is_some());
+        let scan_start =
+            scan_start.filter(|offset| self.coordinator.replica.changes_since(*offset, |_| true).is_some());
         let then = NodeCursor { offset: scan_start.unwrap_or(then.offset), ..then };
         let cursor = ScanCursor { bucket: Bucket(0), after: None };
         ChangesReply {
-            items: Items::new(),
+            items: Vec::new(),
             continuation: Continuation::Scan(RecordScan { final_cursor: then, cursor }),
             lacks_deletes: false,
+            backlog: Backlog::Remaining,
         }
     }
 
@@ -329,22 +465,23 @@ impl WatchPoll<'_> {
     }
 
     /// Scans the next records, and returns the changed ones with the position to continue from.
-    async fn scan(&self, record_scan: RecordScan) -> Result<ChangesReply, ServeError> {
+    async fn scan(&self, prefix: &[u8], record_scan: RecordScan) -> Result<ChangesReply, ServeError> {
         let coordinator = self.coordinator;
         let started = Instant::now();
         let RecordScan { final_cursor: then, mut cursor } = record_scan;
-        let mut items = Items::new();
+        let prefix = self.keyspace.key(prefix);
+        let mut items = Vec::new();
 
         while cursor.bucket.0 < coordinator.locator.buckets().count() {
-            let is_full = items.len() >= limits::CHANGES_MAX || size(&items) >= limits::SCAN_PAGE_BYTES;
+            let is_full =
+                items.len() >= limits::CHANGES_MAX || items.iter().map(size).sum::<usize>() >= limits::SCAN_PAGE_BYTES;
             if is_full || started.elapsed() >= READ_SLICE {
                 break;
             }
 
             let after = cursor.after.as_ref().map(|after| self.keyspace.key(after));
             let page_limits = (limits::CHANGES_MAX, limits::SCAN_PAGE_BYTES);
-            let mut pages =
-                coordinator.replica.walk_bucket(cursor.bucket, &self.prefix, page_limits).start_after(after);
+            let mut pages = coordinator.replica.walk_bucket(cursor.bucket, &prefix, page_limits).start_after(after);
             let page = pages.next().await.map_err(|error| storage_error(&error))?.unwrap_or_default();
 
             let is_changed = |key: &Bytes, record: &Bytes| {
@@ -357,7 +494,7 @@ impl WatchPoll<'_> {
             let storage_keys: Vec<(StorageKey, ChangeSource)> =
                 changed.map(|(key, _)| (storage_key(key), ChangeSource::Scanned)).collect();
             for chunk in storage_keys.chunks(CONCURRENCY) {
-                items.extend(self.changed_items(chunk.to_vec()).await?);
+                items.extend(self.changed_items(chunk).await?.into_iter().flatten());
             }
 
             cursor = match pages.cursor().and_then(|key| record::split_namespaced_key(&key)) {
@@ -373,7 +510,7 @@ impl WatchPoll<'_> {
         } else {
             Continuation::Scan(RecordScan { final_cursor: then, cursor })
         };
-        Ok(ChangesReply { items, continuation, lacks_deletes: self.lacks_deletes() })
+        Ok(ChangesReply { items, continuation, lacks_deletes: self.lacks_deletes(), backlog: Backlog::Remaining })
     }
 
     /// Checks whether tombstones written since the client's watermark may already have been collected.
@@ -387,8 +524,8 @@ impl WatchPoll<'_> {
         self.coordinator.reap_after.is_some_and(|after| age >= millis(after))
     }
 
-    /// Returns the current values of the keys that must be reported to the client.
-    async fn changed_items(&self, storage_keys: Vec<(StorageKey, ChangeSource)>) -> Result<Items, ServeError> {
+    /// Returns one item for each key, or `None` for a key that need not be reported to the client.
+    async fn changed_items(&self, keys: &[(StorageKey, ChangeSource)]) -> Result<Vec<Option<Item>>, ServeError> {
         let coordinator = self.coordinator;
         // Register as in-flight work only here, not for the whole request. A watch that is merely waiting holds no
         // records and depends on no layout.
@@ -397,109 +534,134 @@ impl WatchPoll<'_> {
 
         let view = coordinator.view();
         let scope = RequestScope { layout: view.version(), work: &work, ..self.scope };
-        let namespace = &self.request.namespace;
-        let is_atomic = view.atomicity(namespace) != Atomicity::Ordinary;
-        let policy = policy(&view, namespace)?;
-
-        let stored = coordinator
-            .replica
-            .fetch(storage_keys.iter().map(|(storage_key, _)| storage_key.clone()).collect())
-            .await?;
-        let mut reads = Vec::with_capacity(storage_keys.len());
-        for ((storage_key, source), record) in storage_keys.iter().zip(stored) {
-            reads.push(self.changed_state(&view, storage_key, *source, record, scope));
+        let records = coordinator.replica.fetch(keys.iter().map(|(key, _)| key.clone()).collect()).await?;
+        let mut items = Vec::with_capacity(keys.len());
+        for ((key, source), record) in keys.iter().zip(records) {
+            items.push(self.changed_item(&view, key, *source, record, scope));
         }
-        let states = try_join_all(reads).await?;
-
-        let found = storage_keys.iter().zip(states).filter_map(|((storage_key, _), state)| {
-            let (_, key) = record::split_namespaced_key(&storage_key.key)?;
-            if is_atomic && internal_key::is_internal(&key) {
-                return None;
-            }
-            let mut found = get::to_get_result(
-                policy.conflict,
-                coordinator.locator.hash().position_in(self.keyspace.as_str(), &key),
-                &state?,
-                coordinator.env.expiry_ms(),
-            );
-            if self.keys_only {
-                found.siblings.iter_mut().for_each(|sibling| sibling.value = Blob::default());
-            }
-            Some((Blob(key), found))
-        });
-        Ok(found.collect())
+        try_join_all(items).await
     }
 
-    /// Returns the state of a key if it must be reported to the client. `record` is the local record.
-    async fn changed_state(
+    /// Returns a key with its current values if it must be reported to the client. `record` is the local record.
+    async fn changed_item(
         &self,
         view: &ClusterView,
         key: &StorageKey,
         source: ChangeSource,
         record: Option<Bytes>,
         scope: RequestScope<'_>,
-    ) -> Result<Option<Siblings>, ServeError> {
+    ) -> Result<Option<Item>, ServeError> {
         let coordinator = self.coordinator;
-        let namespace = &self.request.namespace;
         let Some(record) = record else { return Ok(None) };
+        let Some((_, user_key)) = record::split_namespaced_key(&key.key) else { return Ok(None) };
+        let is_ordinary = view.atomicity(self.namespace) == Atomicity::Ordinary;
+        if !is_ordinary && internal_key::is_internal(&user_key) {
+            return Ok(None);
+        }
+
         // If the local record is unreadable, treat it as empty and read it from the other owners.
-        let mut state = coordinator.replica.decode(&key.key, &record).unwrap_or_default();
+        let local = coordinator.replica.decode(&key.key, &record).unwrap_or_default();
         let is_seen = match source {
             ChangeSource::Replaced => false,
             ChangeSource::Repeated => {
-                state.proposal().is_some_and(|proposal| proposal.stamp <= self.known.since) && self.is_known(&state)
+                local.proposal().is_some_and(|proposal| proposal.stamp <= self.known.since) && self.is_known(&local)
             }
             // The timestamp of an atomic change says nothing about the time at which it was stored.
-            ChangeSource::Created => view.atomicity(namespace) == Atomicity::Ordinary && self.is_known(&state),
-            ChangeSource::Scanned => self.can_skip_in_scan(&state),
+            ChangeSource::Created => is_ordinary && self.is_known(&local),
+            ChangeSource::Scanned => self.can_skip_in_scan(&local),
         };
-        if is_seen && !state.is_empty() {
+        if is_seen && !local.is_empty() {
             return Ok(None);
         }
 
-        let ring = ring(view, namespace)?;
-        let may_be_stale = state.is_empty() || source == ChangeSource::Scanned;
-        let mut settle_level = self.settle_level(view, key, &state)?;
-        if may_be_stale && settle_level.is_none() {
-            let level = ReadLevel { needed: records::watch_quorum(view, namespace)?, mode: ReadMode::Plain };
-            state.merge(&Box::pin(get::read(coordinator, ring, key, level, scope)).await?);
-            settle_level = self.settle_level(view, key, &state)?;
+        let may_be_stale = local.is_empty() || source == ChangeSource::Scanned;
+        let level = self.majority_level(view, key)?;
+        let state = match level {
+            Some(level) => self.read_majority(view, key, level, local, scope).await?,
+            None if may_be_stale => {
+                let level = ReadLevel { needed: records::watch_quorum(view, self.namespace)?, mode: ReadMode::Plain };
+                let mut state =
+                    Box::pin(get::read(coordinator, ring(view, self.namespace)?, key, level, scope)).await?;
+                state.merge(&local);
+                state
+            }
+            None => local,
+        };
+        if state.is_empty() || may_be_stale && self.can_skip_in_scan(&state) {
+            return Ok(None);
         }
 
-        if let Some(level) = settle_level {
-            let chosen = settle::read(coordinator, ring, key, level, self.keys_only, scope).await?;
-            if chosen.is_empty() {
-                // The read has not met this node's proposal, which can therefore still be chosen. If this node's watermark
-                // advanced, the other owners would take that write for one that the client has seen.
-                let is_owner =
-                    ring.preference_list(coordinator.locator.partition_in(ring, key)).contains(&coordinator.id);
-                if is_owner && state.live(coordinator.env.expiry_ms()).next().is_some() {
-                    return Err(ServeError::Unavailable("a write to a watched key is still undecided".into()));
-                }
-                return Ok(None);
+        let conflict = policy(view, self.namespace)?.conflict;
+        let location = coordinator.locator.locate(&self.keyspace, &user_key);
+        let to_result = |state: &Siblings, wall_ms| get::to_get_result(conflict, location.position, state, wall_ms);
+        let mut read = match level.filter(|level| level.is_linearizable()) {
+            Some(ReadLevel { needed, .. }) => {
+                let expired = ExpiredRead { location: &location, conflict, needed };
+                Box::pin(expired.finish(coordinator, state, scope, to_result)).await?
             }
-            state = chosen;
+            None => to_result(&state, coordinator.env.expiry_ms()),
+        };
+        if self.keys_only {
+            for sibling in &mut read.siblings {
+                sibling.value = Blob::default();
+            }
         }
-        Ok(Some(state).filter(|state| !(may_be_stale && self.can_skip_in_scan(state))))
+        Ok(Some((Blob(user_key), read)))
     }
 
-    /// Returns the level at which a key with this state must be settled. Returns `None` if the state has no proposal, or if
-    /// the namespace's reads are not linearizable.
-    fn settle_level(
-        &self,
-        view: &ClusterView,
-        key: &StorageKey,
-        state: &Siblings,
-    ) -> Result<Option<ReadLevel>, ServeError> {
-        if state.proposal().is_none() {
-            return Ok(None);
+    /// Returns the level of a read after which a majority has the returned state. Returns `None` if the namespace's own reads
+    /// are weaker.
+    fn majority_level(&self, view: &ClusterView, key: &StorageKey) -> Result<Option<ReadLevel>, ServeError> {
+        let ring = ring(view, self.namespace)?;
+        if view.atomicity(self.namespace) != Atomicity::Ordinary {
+            // The records of an atomic namespace are stored only once they are chosen, so they need no consensus.
+            return Ok(Some(ReadLevel { needed: Quorum::any(ring.replicas() / 2 + 1), mode: ReadMode::Repairing }));
         }
-        let namespace = &self.request.namespace;
-        if settle::level(self.coordinator, view, key, quorum(view, namespace, Verb::Read, None)?).is_none() {
+        if settle::level(self.coordinator, view, key, quorum(view, self.namespace, Verb::Read, None)?).is_none() {
             return Ok(None);
         }
         // A majority is enough even if R is higher, so the watch continues while an owner is down.
-        let majority = Quorum::any(policy(view, namespace)?.n / 2 + 1);
+        let majority = Quorum::any(policy(view, self.namespace)?.n / 2 + 1);
         Ok(settle::level(self.coordinator, view, key, majority))
+    }
+
+    /// Returns the state to report for a key whose record on this node is `local`. The state is empty if there is none.
+    async fn read_majority(
+        &self,
+        view: &ClusterView,
+        key: &StorageKey,
+        level: ReadLevel,
+        local: Siblings,
+        scope: RequestScope<'_>,
+    ) -> Result<Siblings, ServeError> {
+        let coordinator = self.coordinator;
+        let ring = ring(view, self.namespace)?;
+        let mut state = if level.is_linearizable() {
+            settle::read(coordinator, ring, key, level, self.keys_only, scope).await?
+        } else {
+            Box::pin(get::read(coordinator, ring, key, level, scope)).await?
+        };
+        let is_missed = |version: &Version| {
+            if version.is_minted() {
+                !state.context().covers(version.dot)
+            } else {
+                // The other owners report a proposal or an atomic change that replaces their record.
+                state.is_empty() && version.is_live(coordinator.env.expiry_ms())
+            }
+        };
+        if !local.versions().iter().any(is_missed) {
+            return Ok(state);
+        }
+
+        // The read has not met a write of this node that can still reach the other owners. Once this node's watermark has
+        // advanced, they would take that write for one that the client has seen.
+        if ring.preference_list(coordinator.locator.partition_in(ring, key)).contains(&coordinator.id) {
+            return Err(ServeError::Unavailable("a write to a watched key is still undecided".into()));
+        }
+        // No read asks a node that is not an owner, so it adds its own record unless that can still lose.
+        if local.proposal().is_none() {
+            state.merge(&local);
+        }
+        Ok(state)
     }
 }

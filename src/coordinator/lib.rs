@@ -62,7 +62,6 @@ mod transfer_locks;
 mod transit;
 mod write;
 
-pub use changes::changes;
 pub use coordinator::Coordinator;
 pub use count::{count, partition_counts};
 pub use direct_get::{direct_get, find_duplicates};
@@ -77,7 +76,7 @@ use dynamomini_placement::view::ClusterView;
 use dynamomini_replica::locator::Owners;
 use dynamomini_replica::read_gate::ReadScope;
 use dynamomini_wire::error::{ErrorCode, QuorumError, Reason, ServeError, Verb};
-pub use expiry::delete_unchanged;
+pub use expiry::{delete_if_expired, delete_unchanged};
 pub use get::get;
 pub use pages::{first_pages, live_page, page, range_page};
 pub use pass_on::pass_on;

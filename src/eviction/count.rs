@@ -1,5 +1,5 @@
 //! Keeps the summaries current for the namespaces that have a quota or an eviction policy, or whose expiries are reported
-//! as keyspace events. A summary is rebuilt when that begins, and again before its list of expiries is used up.
+//! as keyspace events or to watches. A summary is rebuilt when that begins, and again before its list of expiries is used up.
 
 use std::time::Duration;
 

@@ -80,6 +80,11 @@ fn node_info(core: &Core) -> Vec<Family> {
             "Members of the cluster, including this node.",
             to_u64(core.view().members().len()),
         ),
+        Family::gauge(
+            "dynamomini_watch_polls",
+            "Polls of watches that wait for changes.",
+            to_u64(core.coordinator.watch_polls.waiting()),
+        ),
     ];
 
     let help = "Expiry time of this node's certificate.";

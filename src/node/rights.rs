@@ -81,6 +81,9 @@ pub(crate) fn check(base: &NodeHandles, from: &Identity, request: &Request) -> R
         (Callers::Granted, Request::Range(range)) => require_scan(&range.namespace, range.keys.common_prefix()),
         (Callers::Granted, Request::Count(count)) => require_scan(&count.namespace, &[]),
         (Callers::Granted, Request::Changes(changes)) => require_scan(&changes.namespace, &changes.prefix),
+        (Callers::Granted, Request::SharedPoll(poll)) => {
+            poll.prefixes.iter().try_for_each(|prefix| require_scan(&poll.namespace, prefix))
+        }
         (Callers::Granted | Callers::Admins, _) if grants.is_none() => Ok(()),
         (Callers::Granted | Callers::Admins, _) => forbidden("an administrator"),
         (Callers::Members, _) => forbidden("a node of the cluster"),

@@ -4,6 +4,7 @@
 //! A read or a write that finds free capacity runs on callbacks, and any other request runs in a future.
 
 mod admit;
+mod changes;
 mod dispatch;
 mod encode;
 mod fetch;

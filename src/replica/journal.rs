@@ -13,14 +13,12 @@ use dynamomini_model::version::Stamp;
 use dynamomini_storage::{StorageKey, StoreError};
 use dynamomini_wire::changes::{JournalOffset, Watermark};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::errors::is_uncertain;
 use crate::limits;
 
-/// How long the journal is kept after the last poll. A watcher that returns within this time needs no scan.
-const RETENTION: Duration = Duration::from_secs(600);
 /// A batch with an unknown outcome may still reach the store until this much time has passed.
 const UNCERTAIN_BATCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// The memory used by an entry in addition to its key.
@@ -33,8 +31,6 @@ const ENTRIES_PER_POLL_MAX: usize = 16 * 1024;
 pub struct Journal {
     state: Mutex<JournalState>,
     changed: Notify,
-    /// Limits the number of waiting watchers.
-    pub watcher_permits: Semaphore,
 }
 
 #[derive(Debug)]
@@ -118,11 +114,7 @@ impl Journal {
             uncertain: None,
             max_watermark: Stamp::default(),
         };
-        Self {
-            state: Mutex::new(state),
-            changed: Notify::new(),
-            watcher_permits: Semaphore::new(limits::KEY_WATCHERS_MAX),
-        }
+        Self { state: Mutex::new(state), changed: Notify::new() }
     }
 
     fn lock(&self) -> MutexGuard<'_, JournalState> {
@@ -147,12 +139,12 @@ impl Journal {
         (state.next, state.issue_watermark(watermark_before(epoch, floor, wall_ms())))
     }
 
-    /// Returns the changes to namespaced keys that start with `prefix`, beginning at `offset`. Returns `None` if the
+    /// Returns the changes to the namespaced keys that `is_watched` selects, beginning at `offset`. Returns `None` if the
     /// journal does not cover that offset.
     pub(crate) fn since(
         &self,
         offset: JournalOffset,
-        prefix: &[u8],
+        is_watched: impl Fn(&[u8]) -> bool,
         (epoch, floor): (Epoch, u64),
         wall_ms: impl FnOnce() -> u64,
     ) -> Option<JournalPage> {
@@ -172,7 +164,7 @@ impl Journal {
             if entries.len() >= limits::CHANGES_MAX {
                 break;
             }
-            if entry.storage_key.key.starts_with(prefix) {
+            if is_watched(&entry.storage_key.key) {
                 entries.push((JournalOffset { number, ..offset }, entry.clone()));
             }
             number += 1;
@@ -203,7 +195,7 @@ impl JournalState {
             self.uncertain = None;
             self.reset();
         }
-        self.watched_until = Some(now + RETENTION);
+        self.watched_until = Some(now + limits::WATCH_RETENTION);
     }
 
     /// Starts a new journal. Watchers with an offset into the old one fall back to a scan.
@@ -307,7 +299,7 @@ mod tests {
     }
 
     fn since(journal: &Journal, offset: JournalOffset, prefix: &str) -> Option<JournalPage> {
-        journal.since(offset, prefix.as_bytes(), (EPOCH, 0), || 1_000)
+        journal.since(offset, |key| key.starts_with(prefix.as_bytes()), (EPOCH, 0), || 1_000)
     }
 
     fn keys(since: &JournalPage) -> Vec<&[u8]> {
@@ -336,7 +328,7 @@ mod tests {
             "the offset is in the future"
         );
 
-        tokio::time::advance(RETENTION * 2).await;
+        tokio::time::advance(limits::WATCH_RETENTION * 2).await;
         write(&journal, 50, &["a/3"]);
         assert!(since(&journal, page.next, "").is_none(), "a change was missed while there was no watcher");
     }

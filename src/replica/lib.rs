@@ -251,8 +251,8 @@ impl Replica {
     }
 
     /// Returns the changes from an offset on. See [`Journal::since`].
-    pub fn changes_since(&self, offset: JournalOffset, prefix: &[u8]) -> Option<JournalPage> {
-        self.journal.since(offset, prefix, self.dot_origin(), || self.env.wall_ms())
+    pub fn changes_since(&self, offset: JournalOffset, is_watched: impl Fn(&[u8]) -> bool) -> Option<JournalPage> {
+        self.journal.since(offset, is_watched, self.dot_origin(), || self.env.wall_ms())
     }
 
     /// Returns the epoch and the counter floor of the dots that this node currently assigns.

@@ -6,9 +6,11 @@ pub use dynamomini_common::limits::*;
 
 // Watches.
 
-/// Maximum number of long polls for key changes on one node. A client has one long poll for each prefix that it
-/// watches.
-pub const KEY_WATCHERS_MAX: usize = 256;
+/// Maximum number of long polls for key changes on one node. The watches of a client share their polls.
+pub const WATCH_POLLS_MAX: usize = 256;
+/// The time after the last poll for which a node keeps its journal, and deletes the expired keys of the polled
+/// namespace. A watch that resumes within this time needs no scan.
+pub const WATCH_RETENTION: Duration = Duration::from_secs(600);
 /// Size of the journal of recent changes that a node keeps while keys are watched. If a watcher needs changes that are
 /// no longer in the journal, the node scans its stored records instead.
 pub const JOURNAL_BYTES_MAX: usize = 16 * 1024 * 1024;

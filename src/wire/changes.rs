@@ -4,6 +4,9 @@
 //! the client has received all those up to the node's watermark. From the watermarks alone, any replica can decide
 //! whether a record is new to the client. It does not matter when the record arrived at that replica, or how old the
 //! position is.
+//!
+//! A watch catches up with its own [`ChangesRequest`]s. It then waits for changes in a [`SharedPoll`], together with the
+//! other watches of its client.
 
 use dynamomini_common::limits;
 use dynamomini_model::types::{Epoch, Namespace, NodeId};
@@ -26,6 +29,9 @@ pub struct Watermark {
 }
 
 impl Watermark {
+    /// A watermark that covers no write.
+    const NONE: Self = Self { epoch: Epoch(0), restarts: 0, stamp: Stamp(0) };
+
     /// Returns the position of the write with this dot and timestamp.
     pub fn new(dot: Dot, stamp: Stamp) -> Self {
         Self { epoch: dot.actor.epoch, restarts: dot.counter >> limits::COUNTS_PER_START_BITS, stamp }
@@ -113,6 +119,25 @@ impl WatchPosition {
         }
     }
 
+    /// Moves this position back until it includes only the writes that `other` includes too. Offsets do not change.
+    pub fn intersect(&mut self, other: &Self) {
+        self.since = self.since.min(other.since);
+        for theirs in &other.node_cursors {
+            if self.cursor(theirs.node).is_none() {
+                self.update(NodeCursor { watermark: None, ..*theirs });
+            }
+        }
+        for ours in &mut self.node_cursors {
+            let theirs = other.cursor(ours.node).and_then(|theirs| theirs.watermark);
+            ours.watermark = match (ours.watermark, theirs) {
+                (None, None) => None,
+                (Some(ours), Some(theirs)) if ours.epoch == theirs.epoch => Some(ours.min(theirs)),
+                // A missing watermark and a newer epoch each have their own rule for the writes that count as delivered.
+                _ => Some(Watermark::NONE),
+            };
+        }
+    }
+
     /// Returns whether the watch has already delivered this write, or a later write that replaced it.
     pub fn includes(&self, dot: Dot, stamp: Stamp) -> bool {
         match self.cursor(dot.actor.node).and_then(|node_cursor| node_cursor.watermark) {
@@ -135,6 +160,9 @@ pub struct ChangesRequest {
     pub record_scan: Option<RecordScan>,
     /// Whether to omit values.
     pub keys_only: bool,
+    /// Whether the node replies at once even if there are no changes. Nodes of 0.5.0 ignore this field.
+    #[serde(skip)]
+    pub no_wait: bool,
 }
 
 /// The state of a scan over a node's stored records. A node uses such a scan to find changes when its journal no longer
@@ -166,6 +194,55 @@ pub struct ChangesReply {
     /// Whether the caller may miss deletes, because tombstones that were written after the caller's position may
     /// already have been garbage-collected.
     pub lacks_deletes: bool,
+    /// Whether further changes are waiting.
+    #[serde(skip)]
+    pub backlog: Backlog,
+}
+
+/// The changes that a node has for a watch beyond those in its reply.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Backlog {
+    /// The node runs 0.5.0, which does not report a backlog and has no shared polls.
+    #[default]
+    Unknown,
+    /// Further changes are waiting.
+    Remaining,
+    /// The watch has reached the end of the journal.
+    Empty,
+}
+
+/// A long poll of a node's journal for several watches. The node replies when there are changes, when the client ends
+/// the poll, or shortly before the deadline.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct SharedPoll {
+    /// The number with which the client can end the poll. It is unique within the connection.
+    pub id: u64,
+    /// The namespace of the keys.
+    pub namespace: Namespace,
+    /// The prefixes of the watches, at most [`limits::CLIENT_WATCHES_MAX`].
+    pub prefixes: Vec<Blob>,
+    /// A position that is not ahead of any of the watches.
+    pub position: WatchPosition,
+    /// Whether to omit values.
+    pub keys_only: bool,
+}
+
+/// The changes in a part of a node's journal.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct JournalChanges {
+    /// The changed keys.
+    pub items: Vec<JournalItem>,
+    /// The cursor after these changes.
+    pub cursor: NodeCursor,
+}
+
+/// A key in the journal, with its current state.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct JournalItem {
+    /// The sequence number of the key's latest change. A watch whose offset is beyond this number skips the item.
+    pub number: u64,
+    pub key: Blob,
+    pub read: KeyRead,
 }
 
 #[cfg(test)]
@@ -174,6 +251,7 @@ mod tests {
     use dynamomini_model::version::Actor;
 
     use super::*;
+    use crate::data::KeyContext;
     use crate::golden::hex;
 
     fn node_cursor(node: u64, epoch: u64, start: u64, stamp: u64) -> NodeCursor {
@@ -219,10 +297,29 @@ mod tests {
     }
 
     #[test]
+    fn intersection_includes_only_common_writes() {
+        let since = Stamp::at(2 * SLACK_MS);
+        let one =
+            WatchPosition::new(since, [node_cursor(1, 1, 0, 9), node_cursor(2, 1, 0, 9), node_cursor(3, 1, 0, 9)]);
+        let other =
+            WatchPosition::new(since, [node_cursor(1, 1, 0, 5), node_cursor(2, 2, 0, 9), node_cursor(4, 1, 0, 9)]);
+        let mut both = one.clone();
+        both.intersect(&other);
+        assert!(both.is_valid() && both.includes(dot(1, 1, 0), Stamp(5)) && both.includes(dot(5, 1, 0), Stamp(5)));
+        for node in 1..=4 {
+            for (dot, stamp) in [(dot(node, 1, 0), Stamp(7)), (dot(node, 1, 0), Stamp(10)), (dot(node, 2, 0), Stamp(1))]
+            {
+                assert!(!both.includes(dot, stamp) || one.includes(dot, stamp) && other.includes(dot, stamp));
+            }
+        }
+    }
+
+    #[test]
     fn encoding_is_stable() {
         let namespace = Namespace::new("n").unwrap();
         let prefix = Blob::copy(b"p");
-        let begin = ChangesRequest { namespace, prefix, position: None, record_scan: None, keys_only: true };
+        let begin =
+            ChangesRequest { namespace, prefix, position: None, record_scan: None, keys_only: true, no_wait: true };
         assert_eq!(hex(&begin), "016e0170000001");
         let node_cursor = node_cursor(7, 2, 3, 4);
         let cursor = ScanCursor { bucket: Bucket(5), after: None };
@@ -232,8 +329,20 @@ mod tests {
             hex(&ChangesRequest { position, record_scan, ..begin }),
             "016e01700106010701020304010200010701020304010200050001"
         );
-        let reply =
-            ChangesReply { items: Vec::new(), continuation: Continuation::Journal(node_cursor), lacks_deletes: false };
+        let reply = ChangesReply {
+            items: Vec::new(),
+            continuation: Continuation::Journal(node_cursor),
+            lacks_deletes: false,
+            backlog: Backlog::Empty,
+        };
         assert_eq!(hex(&reply), "0000070102030401020000");
+
+        let position = WatchPosition::new(Stamp(6), [node_cursor]);
+        let namespace = Namespace::new("n").unwrap();
+        let poll = SharedPoll { id: 9, namespace, prefixes: vec![Blob::copy(b"p")], position, keys_only: true };
+        assert_eq!(hex(&poll), "09016e0101700601070102030401020001");
+        let read = KeyRead { siblings: Vec::new(), context: KeyContext::default() };
+        let items = vec![JournalItem { number: 8, key: Blob::copy(b"k"), read }];
+        assert_eq!(hex(&JournalChanges { items, cursor: node_cursor }), "0108016b000000000701020304010200");
     }
 }

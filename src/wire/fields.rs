@@ -63,6 +63,8 @@ const GET_SLOPPY: u16 = 70;
 /// The tag of all fields that are identified by a name.
 const NAMED: u16 = 71;
 const PAGES_WITH_VALUES: u16 = 80;
+const CHANGES_NO_WAIT: u16 = 90;
+const CHANGES_BACKLOG: u16 = 91;
 
 /// An optional field with a value other than its default.
 #[derive(Debug, Serialize, Deserialize)]
@@ -187,6 +189,7 @@ impl Message for Traced {
                 fields.field(BUNDLE_OUTPUT_MAX, 0, &mut bundle.output_max)?;
                 fields.field(BUNDLE_TERM, 0, &mut bundle.term)
             }
+            Request::Changes(changes) => fields.field(CHANGES_NO_WAIT, 0, &mut changes.no_wait),
             Request::Get(get) => fields.field(GET_SLOPPY, 0, &mut get.sloppy),
             Request::FetchLivePage(page) => fields.field(PAGE_KEYS_ONLY, 0, &mut page.keys_only),
             Request::FetchPages(pages) => fields.field(PAGES_WITH_VALUES, 0, &mut pages.with_values),
@@ -232,6 +235,7 @@ impl Message for Reply {
             | Self::Catalog(CatalogReply::Show(catalog) | CatalogReply::Changed(CatalogOutcome { catalog, .. })) => {
                 fields.catalog(catalog)
             }
+            Self::Changes(changes) => fields.field(CHANGES_BACKLOG, 0, &mut changes.backlog),
             Self::View(_, catalog) => {
                 fields.named("revoked_nodes", &mut catalog.revoked_nodes)?;
                 fields.named("grouped", &mut catalog.grouped)

@@ -120,9 +120,9 @@ impl Request {
             Self::Scan(_) | Self::Count(_) | Self::Range(_) => {
                 (RequestKind::Scan, OwnershipChanges, Granted, PAGE_COST)
             }
-            Self::Changes(_) => (RequestKind::Watch, Nothing, Granted, 0),
+            Self::Changes(_) | Self::SharedPoll(_) => (RequestKind::Watch, Nothing, Granted, 0),
 
-            Self::Watch { .. } => (RequestKind::Watch, Nothing, All, 0),
+            Self::Watch { .. } | Self::EndPoll(_) => (RequestKind::Watch, Nothing, All, 0),
             Self::View => (RequestKind::View, GarbageCollection, All, 0),
             Self::Members => (RequestKind::Members, GarbageCollection, All, 0),
             Self::Status => (RequestKind::Status, GarbageCollection, All, 0),
@@ -211,6 +211,7 @@ impl Request {
             |transaction: &Transaction| matches!(transaction, Transaction::Native(_) | Transaction::Once { .. });
         match self {
             Self::Examine(ExamineRequest::Report(_)) => 6,
+            Self::SharedPoll(_) | Self::EndPoll(_) => 6,
             Self::Transact(_) | Self::Modify(_) => 6,
             Self::Bundle(bundle) if bundle.transactions.iter().any(|(transaction, _)| is_new(transaction)) => 6,
             Self::Range(_) | Self::FetchRange(_) | Self::FetchPages(PagesRequest { with_values: true, .. }) => 6,
@@ -265,6 +266,7 @@ impl Request {
             Self::PartitionCounts(counts) => Some(&counts.namespace),
             Self::PartitionRoots(namespace, _) => Some(namespace),
             Self::Changes(changes) => Some(&changes.namespace),
+            Self::SharedPoll(poll) => Some(&poll.namespace),
             _ => self.as_write().map(|put| &put.namespace),
         }
     }
@@ -359,6 +361,7 @@ impl Reply {
             | Self::Examined(_)
             | Self::Backup(_)
             | Self::Changes(_)
+            | Self::SharedChanges(_)
             | Self::Prepared(_)
             | Self::Applied(_)
             | Self::Fenced(_)

@@ -16,7 +16,7 @@ use crate::atomic::{Bundle, BundleReply, StagedRequest};
 use crate::backup::{BackupReply, BackupRequest};
 use crate::blob::Blob;
 use crate::catalog::{CatalogReply, CatalogRequest};
-use crate::changes::{ChangesReply, ChangesRequest};
+use crate::changes::{ChangesReply, ChangesRequest, JournalChanges, SharedPoll};
 use crate::client_list::{ClientQuery, KillFilter};
 use crate::consensus::{Accept, Applied, Fenced, Prepare, Prepared, Submission, Vote};
 pub use crate::data::{
@@ -250,6 +250,10 @@ pub enum Request {
     Range(RangeRequest),
     /// Peers only: return this replica's first records of a range.
     FetchRange(ReplicaRangeRequest),
+    /// Long-poll for the changes of several watches.
+    SharedPoll(Box<SharedPoll>),
+    /// Make the [`Request::SharedPoll`] with this ID on the same connection respond now. The reply is [`Reply::Done`].
+    EndPoll(u64),
 }
 
 /// A node's reply to a request.
@@ -379,6 +383,8 @@ pub enum Reply {
     Range(RangeReply),
     /// The response to [`Request::FetchRange`].
     ReplicaRange(Box<ReplicaRange>),
+    /// The response to [`Request::SharedPoll`]. It is `None` if the journal is not enough to continue from the position.
+    SharedChanges(Option<Box<JournalChanges>>),
 }
 
 /// The parts of the catalog that a client needs.
@@ -493,7 +499,8 @@ mod tests {
         assert_eq!(hex(&Request::ReplaceBatch(vec![(TraceId(300), write)])), "1f01ac0201016b01720000");
         let namespace = Namespace::new("n").unwrap();
         let prefix = Blob::copy(b"p");
-        let changes = ChangesRequest { namespace, prefix, position: None, record_scan: None, keys_only: true };
+        let changes =
+            ChangesRequest { namespace, prefix, position: None, record_scan: None, keys_only: true, no_wait: false };
         assert_eq!(hex(&Request::Changes(changes)), "20016e0170000001");
         let namespace = Namespace::new("n").unwrap();
         let duplicates = DuplicatesRequest { namespace, key: Blob::copy(b"k"), requests: vec![request] };

@@ -13,7 +13,7 @@ const EXAMPLES: [(&str, &str); 7] = [
     ("counter", "60 visits\n"),
     ("quickstart", "settled: apples,milk,pears\n"),
     ("typed", "2 users\n"),
-    ("watch", "example/order/1 was deleted\n"),
+    ("watch", "example/order/1 has expired\n"),
 ];
 
 #[tokio::test]

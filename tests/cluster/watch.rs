@@ -206,6 +206,12 @@ async fn command_prints_changes_and_resumes() {
     let other_prefix = run(&["watch", "--config", &config, "carts/", "--state", state]).await;
     assert!(stderr(&other_prefix).contains("another namespace or prefix"), "{}", stderr(&other_prefix));
 
+    let mut watcher = WatchCommand::start(&config, &["users/3", "--current", "--values"]);
+    for line in ["loading", "set\tusers/3\tcid", "loaded"] {
+        assert_eq!(watcher.line().await, line);
+    }
+    watcher.interrupt().await;
+
     let rejected = run(&["watch", "--config", &config, "--from", "junk"]).await;
     assert!(rejected.status.code() == Some(2) && stderr(&rejected).contains("resume token"));
     let rejected = run(&["watch", "--config", &config, "--node", "n1"]).await;

@@ -1,5 +1,6 @@
 //! Scans and watches that decode their values.
 
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -7,7 +8,7 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 
 use crate::typed::{Codec, Typed, TypedError, owned};
-use crate::{ClientError, Resume, Scan, ScanOptions, Watch, WatchOptions};
+use crate::{CausalContext, Change, ClientError, Resume, Scan, ScanOptions, Watch, WatchEvent, WatchOptions};
 
 impl<C: Codec> Typed<C> {
     /// Reads all keys with a prefix, and their values.
@@ -29,7 +30,7 @@ impl<C: Codec> Typed<C> {
         TypedWatch { handle: self.clone(), watch: self.client.watch(owned(prefix), WatchOptions::default()) }
     }
 
-    /// Like [`Self::watch`], with options such as a resume token.
+    /// Like [`Self::watch`], with options such as a resume token or the [current values](WatchOptions::current_values).
     ///
     /// # Errors
     /// Rejects `keys_only`, for which there is [`Client::watch`](crate::Client::watch).
@@ -82,13 +83,16 @@ impl<C: Codec> Stream for TypedScan<C> {
 pub struct TypedChange<T> {
     /// The full key, including the watched prefix.
     pub key: Bytes,
-    /// The value after the change, or `None` if the key was deleted.
+    /// The value after the change, or `None` if the key was deleted or has expired.
     pub value: Option<T>,
+    /// The key's version after the change, like [`Change::version`].
+    pub version: CausalContext,
     /// The token for resuming after this change. Store it after processing the change, so that no change is missed.
     pub resume: Resume,
 }
 
-/// A [`Watch`] that decodes its values. Consume it as a [`Stream`] or with [`TypedWatch::next`].
+/// A [`Watch`] that decodes its values. Consume it as a [`Stream`], with [`TypedWatch::next`] or with
+/// [`TypedWatch::next_event`].
 #[derive(Debug)]
 pub struct TypedWatch<C: Codec> {
     handle: Typed<C>,
@@ -99,7 +103,7 @@ impl<C: Codec> TypedWatch<C> {
     /// Waits until the watch has started, like [`Watch::begin`].
     ///
     /// # Errors
-    /// As [`Watch::next`].
+    /// As [`Watch::begin`].
     pub async fn begin(&mut self) -> Result<Resume, TypedError> {
         Ok(self.watch.begin().await?)
     }
@@ -112,6 +116,47 @@ impl<C: Codec> TypedWatch<C> {
         StreamExt::next(self).await.transpose()
     }
 
+    /// Like [`Self::next`], but also returns the [events](WatchEvent) that tell whether the changes are complete.
+    ///
+    /// This function keeps a copy of all prices:
+    ///
+    /// ```no_run
+    /// use std::collections::HashMap;
+    ///
+    /// use dynamomini::client::{Client, TypedError, WatchEvent, WatchOptions};
+    ///
+    /// async fn cache_prices(client: &Client) -> Result<(), TypedError> {
+    ///     let mut prices = HashMap::new();
+    ///     let mut watch = client.strings().watch_with("price:", WatchOptions::default().current_values(true))?;
+    ///     while let Some(event) = watch.next_event().await? {
+    ///         match event {
+    ///             WatchEvent::Loading => prices.clear(),
+    ///             WatchEvent::Loaded => println!("loaded {} prices", prices.len()),
+    ///             WatchEvent::Change(change) => match change.value {
+    ///                 Some(price) => drop(prices.insert(change.key, price)),
+    ///                 None => drop(prices.remove(&change.key)),
+    ///             },
+    ///             WatchEvent::Degraded(cause) => println!("the prices may be outdated: {cause}"),
+    ///             WatchEvent::Recovered => println!("the prices are current again"),
+    ///         }
+    ///     }
+    ///     Ok(())
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Self::next`].
+    pub async fn next_event(&mut self) -> Result<Option<WatchEvent<TypedChange<C::Value>>>, TypedError> {
+        let Some(event) = poll_fn(|cx| self.watch.poll_event(cx)).await? else { return Ok(None) };
+        Ok(Some(match event {
+            WatchEvent::Change(change) => WatchEvent::Change(self.decode(change)?),
+            WatchEvent::Loading => WatchEvent::Loading,
+            WatchEvent::Loaded => WatchEvent::Loaded,
+            WatchEvent::Degraded(cause) => WatchEvent::Degraded(cause),
+            WatchEvent::Recovered => WatchEvent::Recovered,
+        }))
+    }
+
     /// Returns the token for resuming after all changes returned so far, like [`Watch::resume`].
     pub fn resume(&self) -> Option<Resume> {
         self.watch.resume()
@@ -121,6 +166,11 @@ impl<C: Codec> TypedWatch<C> {
     pub fn lacks_deletes(&self) -> bool {
         self.watch.lacks_deletes()
     }
+
+    fn decode(&self, Change { key, found, resume }: Change) -> Result<TypedChange<C::Value>, TypedError> {
+        let value = self.handle.value_of(&key, &found)?;
+        Ok(TypedChange { key, value, version: found.context, resume })
+    }
 }
 
 impl<C: Codec> Stream for TypedWatch<C> {
@@ -128,7 +178,6 @@ impl<C: Codec> Stream for TypedWatch<C> {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let Some(change) = ready!(self.watch.poll_next_unpin(cx)?) else { return Poll::Ready(None) };
-        let value = self.handle.value_of(&change.key, &change.found)?;
-        Poll::Ready(Some(Ok(TypedChange { key: change.key, value, resume: change.resume })))
+        Poll::Ready(Some(self.decode(change)))
     }
 }

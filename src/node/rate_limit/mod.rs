@@ -105,6 +105,9 @@ impl Receipt {
             Reply::Scan(page) => items(&page.items),
             Reply::Range(page) => items(&page.items),
             Reply::Changes(changes) => items(&changes.items),
+            Reply::SharedChanges(Some(changes)) => {
+                changes.items.iter().map(|item| item.key.len() + values(&item.read)).sum()
+            }
             _ => 0,
         });
     }

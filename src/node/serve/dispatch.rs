@@ -136,11 +136,10 @@ impl Serve {
             }
             Request::Relay(relay) => Box::pin(pass_on(&core.coordinator, relay, scope)).await.map(Reply::Relayed),
             Request::View => Ok(crate::watch::view_reply(&core.view())),
-            Request::Watch { digest: known } => match caller.peer {
-                Some(peer) => Box::pin(core.watchers.watch(&core.base, peer, known, scope.deadline)).await,
-                None => Err(ServeError::Invalid("watching the cluster view requires a QUIC connection".to_owned())),
-            },
+            Request::Watch { digest } => Box::pin(self.watch_view(caller, digest, scope.deadline)).await,
             Request::Changes(changes) => Box::pin(self.changes(caller, changes, scope)).await,
+            Request::SharedPoll(poll) => Box::pin(self.shared_poll(caller, *poll, scope)).await,
+            Request::EndPoll(id) => self.end_poll(caller, id),
             Request::Status => Ok(Reply::Status(Box::new(Box::pin(status::status_for(core, caller.identity)).await))),
             Request::WasReplaced { storage_key, request } => {
                 core.replica.was_replaced(&core.locator.storage_key_of(storage_key)?, request).map(Reply::WasReplaced)

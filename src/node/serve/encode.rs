@@ -98,6 +98,10 @@ fn estimated_size(reply: &Reply) -> usize {
             let siblings = done.items.iter().flat_map(|(_, found)| &found.siblings);
             siblings.map(|sibling| sibling.value.len() + OVERHEAD).sum()
         }
+        Reply::SharedChanges(Some(changes)) => {
+            let siblings = changes.items.iter().flat_map(|item| &item.read.siblings);
+            siblings.map(|sibling| sibling.value.len() + OVERHEAD).sum()
+        }
         Reply::Fetch(outcomes) => {
             let size = |fetched: &Fetched| if let Fetched::Record(record) = fetched { record.len() } else { DIGEST };
             outcomes.iter().flatten().map(size).sum()

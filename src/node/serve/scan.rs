@@ -1,15 +1,13 @@
-//! Serves scans, ranges, counts and watches. They read the replicas directly, so in an atomic namespace they must also account
+//! Serves scans, ranges and counts. They read the replicas directly, so in an atomic namespace they must also account
 //! for the changes that only the sequencer has.
 
 use dynamomini_common::limits;
 use dynamomini_coordinator::range::RangeRead;
 use dynamomini_coordinator::scan::PageEnd;
 use dynamomini_coordinator::scope::RequestScope;
-use dynamomini_wire::changes::ChangesRequest;
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::range::RangeRequest;
 use dynamomini_wire::rpc::{CountReply, CountRequest, Reply, ScanCursor, ScanRequest};
-use tokio::time::Instant;
 use tracing::Instrument;
 
 use crate::request::Caller;
@@ -99,30 +97,5 @@ impl Serve {
             core.atomic.flush(&namespace, scope.deadline).await?;
         }
         Ok(Reply::Count(count))
-    }
-
-    pub(super) async fn changes(
-        &self,
-        caller: Caller<'_>,
-        request: ChangesRequest,
-        scope: RequestScope<'_>,
-    ) -> Result<Reply, ServeError> {
-        let Some(peer) = caller.peer else {
-            return Err(ServeError::Invalid("watching keys requires a QUIC connection".to_owned()));
-        };
-        let namespace = request.namespace.clone();
-        let done = dynamomini_coordinator::changes(&self.0.coordinator, peer, request, scope).await?;
-
-        // The sequencer may have stopped before it had stored its last changes as records. They would stay in the
-        // register, where no watch finds them, until the next write.
-        if done.items.is_empty() && self.0.view().is_atomic(&namespace) {
-            let (atomic, deadline) = (self.0.atomic.clone(), Instant::now() + limits::WATCH_MAX);
-            self.0.env.spawn("watch/flush", async move {
-                if let Err(error) = atomic.flush(&namespace, deadline).await {
-                    tracing::debug!(%namespace, %error, "failed to store the latest changes for a watch; will retry");
-                }
-            });
-        }
-        Ok(Reply::Changes(Box::new(done)))
     }
 }

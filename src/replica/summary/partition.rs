@@ -110,7 +110,7 @@ pub(super) struct Rules {
     /// Whether anything reads the live keys. Otherwise only the values that must be stripped are listed.
     pub(super) is_read: bool,
     pub(super) has_quota: bool,
-    /// Whether expired keys must be deleted, so that keyspace events can report them.
+    /// Whether expired keys must be deleted, so that keyspace events or watches can report them.
     pub(super) is_watched: bool,
     pub(super) list_bytes_max: usize,
 }

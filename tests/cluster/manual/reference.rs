@@ -261,7 +261,8 @@ fn tables_of_script_and_load_limits() {
                 "`CLIENT LIST` commands in flight per node; further ones wait",
                 count(dynamomini_node::limits::CLIENT_LISTS_MAX),
             ),
-            ("Watches per node", count(dynamomini_replica::limits::KEY_WATCHERS_MAX)),
+            ("Watches per client", count(dynamomini_replica::limits::CLIENT_WATCHES_MAX)),
+            ("Polls of watches per node", count(dynamomini_replica::limits::WATCH_POLLS_MAX)),
         ],
     );
     check_atomic_limits();

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{
-    AtomicWrite, Client, ClientError, GetOptions, KeyRange, OrMap, PutOptions, RangeOptions, ScanOptions, SetOptions, WatchOptions,
+    AtomicWrite, Client, ClientError, GetOptions, KeyRange, OrMap, PutOptions, RangeOptions, ScanOptions, SetOptions,
+    WatchEvent, WatchOptions,
 };
 use dynamomini::types::{Consistency, Namespace};
 use tokio::time::{Instant, sleep};
@@ -209,6 +210,12 @@ async fn run_native(client: &Client, operation: &str) -> Result<(), ClientError>
             let mut watch = client.watch("watched", WatchOptions::default());
             watch.begin().await?;
             client.set("watched", "1").await?;
+            watch.next().await.map(drop)
+        }
+        "watch_values" => {
+            let mut watch = client.watch("text", WatchOptions::default().current_values(true));
+            while !matches!(watch.next_event().await?, Some(WatchEvent::Loaded)) {}
+            client.set("text", "hello").await?;
             watch.next().await.map(drop)
         }
         "status" => client.status(&cluster::node(1)).await.map(drop),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dynamomini::client::{Client, ClientBuilder, ClientError, ErrorKind, ScanOptions, WatchOptions};
+use dynamomini::client::{Client, ClientBuilder, ClientError, ErrorKind, ScanOptions, WatchEvent, WatchOptions};
 use dynamomini::types::NodeName;
 use tokio::time::{Instant, sleep};
 
@@ -60,7 +60,8 @@ fn calls_fail_until_the_cluster_is_up() {
         assert_times_out(client.status(&node(1))).await;
         assert_times_out(client.scan("", ScanOptions::default()).next()).await;
         assert_times_out(client.watch("", WatchOptions::default()).begin()).await;
-        assert_times_out(resumed.next()).await;
+        let event = resumed.next_event().await.unwrap();
+        assert!(matches!(event, Some(WatchEvent::Degraded(_))), "{event:?}");
         assert!(client.incr("count", 1).await.unwrap_err().is_retryable());
 
         // This write is already waiting when the nodes return.

@@ -18,3 +18,4 @@ mod redis_errors;
 mod request_cost;
 mod transactions;
 mod values;
+mod watches;

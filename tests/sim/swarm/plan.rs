@@ -118,7 +118,7 @@ pub(super) enum Feature {
     Databases,
     /// A client deletes keys with every kind of context.
     Deletes,
-    /// A client watches the keys that another one creates.
+    /// A client watches the keys that another one creates, and watches feed caches.
     Watches,
     /// The watched namespace is atomic.
     AtomicWatches,

@@ -5,6 +5,7 @@
 mod announcements;
 mod backups;
 mod bystanders;
+mod caches;
 mod carts;
 mod collections;
 mod databases;
@@ -98,6 +99,7 @@ pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client, journal: &
         (Feature::Streams, Box::new(streams::Streams::new(plan, cluster, client, journal))),
         (Feature::Deletes, Box::new(deletes::Deletes::new(client))),
         (Feature::Watches, Box::new(watches::Watches::new(client))),
+        (Feature::Watches, Box::new(caches::Caches::new(client))),
     ];
     applications.into_iter().filter(|(feature, _)| plan.has(*feature)).map(|(_, application)| application).collect()
 }

@@ -9,13 +9,13 @@ use bytes::Bytes;
 use dynamomini::client::{Client, ClientError, Resume, ScanOptions, Watch, WatchOptions};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::swarm::applications::{Application, Round, RoundResult, Verdict, ensure};
+use crate::swarm::applications::{Application, Round, RoundResult, Verdict, caches, ensure};
 use crate::swarm::plan::{WATCHED, namespace};
 
 /// The time within which a healthy cluster must report a key. An idle poll lasts for half of it.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(75);
+pub(super) const REPORT_TIMEOUT: Duration = Duration::from_secs(75);
 /// The delay after an error of the watch.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 pub(super) struct Watches {
     client: Client,
@@ -47,6 +47,7 @@ async fn receive(watch: &mut Watch, reported: &RefCell<BTreeSet<Bytes>>) {
     match watch.next().await {
         // The bystanders create and delete a key of their own in every namespace.
         Ok(Some(change)) if change.key.ends_with(b":bystander") => {}
+        Ok(Some(change)) if change.key.starts_with(caches::PREFIX.as_bytes()) => {}
         Ok(Some(change)) if change.found.exists() => drop(reported.borrow_mut().insert(change.key)),
         // A consensus round that has decided against a write can leave a record without a value.
         Ok(Some(_)) => {}
