@@ -33,10 +33,13 @@
 //! | Task | API |
 //! |---|---|
 //! | Read, write, scan and watch strings, bytes or serde types | [`Typed`](client::Typed) |
+//! | Read keys in order, page by page | [`Typed::range`](client::Typed::range) |
 //! | Change a value that can be merged | [`Typed::update`](client::Typed::update), [`OrMap`](client::OrMap) |
 //! | Change any other value | [`Typed::compare_and_update`](client::Typed::compare_and_update) |
 //! | Change several keys together | [`Client::transaction`](client::Client::transaction), [`Client::commit`](client::Client::commit) |
 //! | Count, limit a rate, or extend a TTL | [`Client::incr`](client::Client::incr), [`Client::incr_in_window`](client::Client::incr_in_window), [`Client::expire`](client::Client::expire) |
+//! | Count on both sides of a network partition | [`Counter`](client::Counter) |
+//! | Take a lock, or elect a leader | [`Lease`](client::Lease) |
 //! | Work with siblings, causal contexts and conditions | [`Client::get`](client::Client::get), [`Client::put`](client::Client::put) |
 //! | Read your own writes on any node | [`Session`](client::Session) |
 //! | Connect without a configuration file | [`ClientBuilder`](client::ClientBuilder) |
@@ -117,6 +120,11 @@ pub mod cluster {
 #[cfg(all(doctest, feature = "json"))]
 #[doc = include_str!("../docs/applications/rust.md")]
 struct Manual;
+
+/// Compiles the Rust recipes as doctests.
+#[cfg(all(doctest, feature = "json"))]
+#[doc = include_str!("../docs/applications/recipes.md")]
+struct Recipes;
 
 /// Compiles the programs in the manual of the previous release as doctests.
 #[cfg(all(doctest, feature = "json"))]

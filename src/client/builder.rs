@@ -306,6 +306,7 @@ impl ClientBuilder {
             modify_queues: ModifyQueues::default(),
             watches: Arc::default(),
             env,
+            leases: scope.child(),
             scope,
             client_id,
             sequence: AtomicU64::new(1),

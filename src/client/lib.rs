@@ -27,9 +27,10 @@
 //!
 //! | Type | Use it for |
 //! |---|---|
-//! | [`Typed`] | Reads, writes, [updates](Typed::update), batches, scans and watches of values of one type |
+//! | [`Typed`] | Reads, writes, [updates](Typed::update), batches, [ranges](Typed::range), scans and watches of values of one type |
 //! | [`Client`] | Connecting, [counters](Client::incr), administration, and siblings, contexts and [conditions](Client::put) |
 //! | [`Transaction`], [`AtomicWrite`] | Reading and changing [several keys together](Client::transaction) in an atomic namespace |
+//! | [`Lease`] | Locks and leader election |
 //! | [`Session`] | Read-your-writes and monotonic reads where quorums do not provide them |
 //!
 //! A client is cheap to clone, and any of its futures may be dropped at any time.
@@ -84,6 +85,7 @@ mod discovery;
 mod error;
 mod explain;
 mod hedge;
+mod lease;
 #[doc(hidden)]
 pub mod limits;
 mod load;
@@ -130,8 +132,9 @@ pub use error::{ClientError, ErrorKind, Unreachable};
 #[doc(hidden)]
 pub use explain::WithExplanation;
 pub use hedge::Hedging;
+pub use lease::{Lease, LeaseLost};
 pub use members::{MemberEvent, MemberEvents};
-pub use merge::{Merge, OrMap, UpdateId};
+pub use merge::{Counter, Merge, OrMap, UpdateId};
 pub use metrics::{ClientMetrics, OperationMetrics};
 pub use range::{Cursor, Page, RangeOptions};
 pub use scan::{Scan, ScanOptions};
@@ -181,6 +184,8 @@ struct Inner {
     pub(crate) env: Env,
     /// The scope of this client's own background tasks.
     scope: Env,
+    /// The scope of the tasks that renew and release leases.
+    leases: Env,
     /// Random client ID. Together with `sequence`, it forms the unique request ID of each write.
     client_id: u64,
     sequence: AtomicU64,
@@ -378,7 +383,8 @@ impl Client {
     }
 
     /// Waits for the in-flight operations of all clones to finish, for at most the client's operation timeout, and then
-    /// closes all connections. Later operations fail with [`ClientError::Closed`].
+    /// closes all connections. Later operations fail with [`ClientError::Closed`]. A [`Lease`] that was dropped is released
+    /// first, and one that is still held is lost.
     pub async fn close(self) {
         let timeout = self.inner.timeout;
         self.close_within(timeout).await;
@@ -387,13 +393,17 @@ impl Client {
     /// Like [`Client::close`], with an explicit timeout. Returns whether all operations finished in time. The remaining
     /// operations are aborted and fail as if no response had arrived.
     pub async fn close_within(self, timeout: Duration) -> bool {
+        let start = Instant::now();
+        let has_released = self.inner.leases.shutdown(timeout).await == 0;
+        let timeout = timeout.saturating_sub(start.elapsed());
+
         let all_permits = u32::try_from(limits::CLIENT_OPERATIONS_MAX).unwrap_or(u32::MAX);
         let permits = &self.inner.calls.permits;
         // Holding every permit means that no operation is in flight. If another clone has already closed the client,
         // acquiring the permits fails immediately. That failure also counts as "all operations finished", because the
         // other clone has already waited for them.
         let acquired = tokio::time::timeout(timeout, permits.acquire_many(all_permits)).await;
-        let drained = acquired.is_ok();
+        let drained = has_released && acquired.is_ok();
         permits.close();
         self.inner.calls.window.close();
         drop(acquired);

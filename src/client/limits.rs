@@ -1,5 +1,7 @@
 //! The limits of the client library, together with the [shared limits](dynamomini_common::limits).
 
+use std::time::Duration;
+
 pub use dynamomini_common::limits::*;
 
 /// Memory in which a watch remembers the last delivered version of recent keys, to drop the duplicates from other owners.
@@ -25,6 +27,10 @@ pub(crate) const CLIENT_NON_OWNERS_MAX: usize = 4;
 pub const KEY_UPDATES_MAX: u32 = 8;
 /// Number of keys for which a client remembers its writer IDs. At this number, it forgets all that are not in use.
 pub const UPDATED_KEYS_MAX: usize = 16 * 1024;
+/// Minimum TTL of a lease. A shorter one would leave no time to repeat a renewal.
+pub const LEASE_TTL_MIN: Duration = Duration::from_secs(1);
+/// Maximum TTL of a lease.
+pub const LEASE_TTL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// Number of keys for which a session remembers a context. The least recently used ones are evicted.
 pub const SESSION_KEYS_MAX: usize = 64 * 1024;
 /// Number of keys in a session token. It holds the most recently used ones.

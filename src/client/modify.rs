@@ -131,6 +131,8 @@ impl Sender {
     /// Returns one outcome for each call.
     async fn send(&self, batch: &[Waiting]) -> Result<Vec<Modified>, ClientError> {
         let (namespace, key) = &self.queue;
+        let deadline = batch.iter().map(|call| call.deadline).fold(batch[0].deadline, Instant::min);
+        self.client.inner.calls.wait_for_view(deadline).await?;
         let request = ModifyRequest {
             namespace: namespace.clone(),
             key: Blob(key.clone()),
@@ -141,7 +143,6 @@ impl Sender {
             attempt: 0,
             age_ms: 0,
         };
-        let deadline = batch.iter().map(|call| call.deadline).fold(batch[0].deadline, Instant::min);
         match self.client.send_once(Request::Modify(request), key, key.len(), deadline).await? {
             Reply::Modify(outcomes) if outcomes.len() == batch.len() => Ok(outcomes),
             _ => Err(unexpected()),

@@ -28,11 +28,11 @@ impl Client {
     /// use std::time::Duration;
     /// use dynamomini::client::{ErrorKind, PutOptions};
     ///
-    /// // A lock with a TTL. At most one of several concurrent callers acquires it.
-    /// let lock = PutOptions::if_absent().ttl(Duration::from_secs(30));
-    /// match client.put("lock:7", "worker 3", lock).await {
-    ///     Ok(_) => println!("acquired the lock"),
-    ///     Err(error) if error.kind() == ErrorKind::Condition => println!("the lock is already held"),
+    /// // Reserve a name for an hour. At most one of several concurrent callers gets it.
+    /// let reservation = PutOptions::if_absent().ttl(Duration::from_secs(3600));
+    /// match client.put("name:ada", "user 7", reservation).await {
+    ///     Ok(_) => println!("reserved the name"),
+    ///     Err(error) if error.kind() == ErrorKind::Condition => println!("the name is taken"),
     ///     Err(error) => return Err(error.into()),
     /// }
     ///

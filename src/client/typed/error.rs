@@ -75,6 +75,14 @@ pub enum TypedError {
 }
 
 impl TypedError {
+    /// Returns the error with which a closure has [aborted](Self::Aborted) its update, if that error has the type `E`.
+    pub fn abort_cause<E: std::error::Error + 'static>(&self) -> Option<&E> {
+        match self {
+            Self::Aborted { cause, .. } => cause.downcast_ref(),
+            _ => None,
+        }
+    }
+
     /// Returns whether the same call may succeed later. Check [`Self::may_have_applied`] before repeating a write.
     pub fn is_retryable(&self) -> bool {
         match self {

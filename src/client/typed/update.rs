@@ -66,11 +66,78 @@ impl<C: Codec> Typed<C> {
     where
         C::Value: Default,
     {
+        let infallible = |value: &mut C::Value| {
+            change(value);
+            Ok(())
+        };
+        self.try_update_with(key, options, infallible).await
+    }
+
+    /// Like [`Self::update`], with a closure that can fail. Nothing is written if it does.
+    ///
+    /// The closure does not see concurrent updates, so the merged value can still break a rule that it checks. Use
+    /// [`Self::compare_and_update`] for a rule that must always hold.
+    ///
+    /// ```no_run
+    /// # async fn example(client: dynamomini::client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// use dynamomini::client::{Counter, OrMap};
+    ///
+    /// #[derive(Debug, thiserror::Error)]
+    /// #[error("the cart is full")]
+    /// struct CartIsFull;
+    ///
+    /// let carts = client.json::<OrMap<String, Counter>>().mergeable();
+    /// let added = carts.try_update("cart:7", |cart| {
+    ///     if cart.len() >= 100 {
+    ///         return Err(CartIsFull.into());
+    ///     }
+    ///     cart.add("milk".into(), 1);
+    ///     Ok(())
+    /// });
+    /// match added.await {
+    ///     Ok(cart) => println!("{cart:?}"),
+    ///     Err(error) if error.abort_cause::<CartIsFull>().is_some() => println!("remove an item first"),
+    ///     Err(error) => return Err(error.into()),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Returns [`TypedError::Aborted`] with the closure's error if `change` fails. Otherwise as [`Self::update`].
+    pub async fn try_update(
+        &self,
+        key: impl AsRef<[u8]>,
+        change: impl FnOnce(&mut C::Value) -> Result<(), BoxError>,
+    ) -> Result<C::Value, TypedError>
+    where
+        C::Value: Default,
+    {
+        self.try_update_with(key, SetOptions::default(), change).await
+    }
+
+    /// Like [`Self::try_update`], with the options of [`Self::update_with`].
+    ///
+    /// # Errors
+    /// As [`Self::try_update`].
+    pub async fn try_update_with(
+        &self,
+        key: impl AsRef<[u8]>,
+        options: SetOptions,
+        change: impl FnOnce(&mut C::Value) -> Result<(), BoxError>,
+    ) -> Result<C::Value, TypedError>
+    where
+        C::Value: Default,
+    {
         if self.resolver.is_none() {
             let message = "update must be able to merge siblings; call mergeable or with_resolver on the handle, or use \
                 compare_and_update";
             return Err(ClientError::Config(message.to_owned()).into());
         }
+        let deadline = self.client.deadline(options.timeout);
+        self.client.inner.calls.wait_for_view(deadline).await?;
+        let options = options.timeout(deadline.saturating_duration_since(Instant::now()));
+
         // An atomic namespace appears as `last-write-wins` too. A conditional write is also safe in a namespace that
         // this client has not heard of yet.
         let conflict = self.client.view().policy(&self.client.namespace).map(|policy| policy.conflict);
@@ -80,7 +147,7 @@ impl<C: Codec> Typed<C> {
 
         let mut found = update.read().await?;
         let mut value = self.value_of(&key, &found)?.unwrap_or_default();
-        change(&mut value);
+        change(&mut value).map_err(|cause| TypedError::Aborted { key: key.clone(), cause })?;
         if let Some(finish_update) = self.finish_update {
             finish_update(&mut value, update.assign_id(&found));
         }
@@ -92,7 +159,7 @@ impl<C: Codec> Typed<C> {
             loop {
                 let encoded = self.encode(&key, value.borrow())?;
                 rpc::check_value(encoded.len()).map_err(ClientError::from)?;
-                match update.write(encoded, &found).await {
+                match update.write(Some(encoded), &found).await {
                     Ok(()) => return Ok(value),
                     // Merging a value twice changes nothing, so even an uncertain write can be repeated.
                     Err(error) if is_conflict(&error) && error.may_have_applied() => uncertain = Some(error),
@@ -152,9 +219,55 @@ impl<C: Codec> Typed<C> {
         &self,
         key: impl AsRef<[u8]>,
         options: SetOptions,
-        mut change: impl FnMut(Option<C::Value>) -> Result<C::Value, BoxError>,
+        change: impl FnMut(Option<C::Value>) -> Result<C::Value, BoxError>,
     ) -> Result<C::Value, TypedError> {
-        let key = owned(key);
+        self.compare_and_write(owned(key), options, change, |value| Some(value)).await
+    }
+
+    /// Like [`Self::compare_and_update`], but removes the key if `change` returns `None`.
+    ///
+    /// ```no_run
+    /// # async fn example(client: dynamomini::client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// // Drop one reference, and remove the key together with the last one.
+    /// let references = client.json::<u32>();
+    /// let left = references
+    ///     .compare_and_update_or_remove("refs:logo", |count| Ok(count.filter(|n| *n > 1).map(|n| n - 1)))
+    ///     .await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Self::compare_and_update`].
+    pub async fn compare_and_update_or_remove(
+        &self,
+        key: impl AsRef<[u8]>,
+        change: impl FnMut(Option<C::Value>) -> Result<Option<C::Value>, BoxError>,
+    ) -> Result<Option<C::Value>, TypedError> {
+        self.compare_and_update_or_remove_with(key, SetOptions::default(), change).await
+    }
+
+    /// Like [`Self::compare_and_update_or_remove`], with the options of [`Self::compare_and_update_with`].
+    ///
+    /// # Errors
+    /// As [`Self::compare_and_update_with`].
+    pub async fn compare_and_update_or_remove_with(
+        &self,
+        key: impl AsRef<[u8]>,
+        options: SetOptions,
+        change: impl FnMut(Option<C::Value>) -> Result<Option<C::Value>, BoxError>,
+    ) -> Result<Option<C::Value>, TypedError> {
+        self.compare_and_write(owned(key), options, change, Option::as_mut).await
+    }
+
+    /// Runs a conditional update. `new_value` returns the value in the closure's result, or `None` to remove the key.
+    async fn compare_and_write<T>(
+        &self,
+        key: Bytes,
+        options: SetOptions,
+        mut change: impl FnMut(Option<C::Value>) -> Result<T, BoxError>,
+        new_value: fn(&mut T) -> Option<&mut C::Value>,
+    ) -> Result<T, TypedError> {
         let mut update = Update::begin(&self.client, key.clone(), options, true).await?;
         loop {
             let mut found = update.read().await?;
@@ -163,14 +276,21 @@ impl<C: Codec> Typed<C> {
                 found.siblings = newest.into_iter().collect();
             }
             let current = self.value_of(&key, &found)?;
-            let mut value = change(current).map_err(|cause| TypedError::Aborted { key: key.clone(), cause })?;
-            if let Some(finish_update) = self.finish_update {
-                finish_update(&mut value, update.assign_id(&found));
-            }
+            let mut result = change(current).map_err(|cause| TypedError::Aborted { key: key.clone(), cause })?;
+            let encoded = match new_value(&mut result) {
+                Some(value) => {
+                    if let Some(finish_update) = self.finish_update {
+                        finish_update(value, update.assign_id(&found));
+                    }
+                    Some(self.encode(&key, (*value).borrow())?)
+                }
+                None if found.exists() => None,
+                // The read is linearizable, so a missing key needs no tombstone.
+                None => return Ok(result),
+            };
 
-            let encoded = self.encode(&key, value.borrow())?;
             match update.write(encoded, &found).await {
-                Ok(()) => return Ok(value),
+                Ok(()) => return Ok(result),
                 // This error guarantees that no attempt of the write was or will be applied.
                 Err(ClientError::Condition(_)) => update.discard_id(),
                 Err(error) => return Err(error.into()),
@@ -286,9 +406,10 @@ impl<'a> Update<'a> {
         }
     }
 
-    /// Writes a value that replaces the siblings in `found`.
-    async fn write(&self, value: Bytes, found: &Found) -> Result<(), ClientError> {
+    /// Replaces the siblings in `found` with a value, or deletes them.
+    async fn write(&self, value: Option<Bytes>, found: &Found) -> Result<(), ClientError> {
         let SetOptions { ttl, w, sloppy, .. } = self.options;
+        let ttl = ttl.filter(|_| value.is_some());
         let options = PutOptions {
             context: found.context.clone(),
             // The TTL counts from the call.
@@ -298,10 +419,10 @@ impl<'a> Update<'a> {
             sloppy,
             timeout: Some(self.time_left()),
         };
-        let keeps_expiry = ttl.is_none() && found.exists();
+        let keeps_expiry = value.is_some() && ttl.is_none() && found.exists();
         let mode = WriteMode { replaces: false, expires_at: keeps_expiry.then(|| expiry(&found.siblings)) };
 
-        let written = Box::pin(self.client.write_in_mode(self.key.clone(), Some(value), mode, options)).await?;
+        let written = Box::pin(self.client.write_in_mode(self.key.clone(), value, mode, options)).await?;
         if let Some(id) = self.id {
             self.queue.return_writer(IdleWriter { last_update: id, last_write: written.dot });
         }

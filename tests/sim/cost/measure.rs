@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{
-    AtomicWrite, Client, ClientError, GetOptions, KeyRange, OrMap, PutOptions, RangeOptions, ScanOptions, SetOptions,
-    WatchEvent, WatchOptions,
+    AtomicWrite, Client, ClientError, Counter, GetOptions, KeyRange, OrMap, PutOptions, RangeOptions, ScanOptions,
+    SetOptions, WatchEvent, WatchOptions,
 };
 use dynamomini::types::{Consistency, Namespace};
 use tokio::time::{Instant, sleep};
@@ -156,6 +156,16 @@ async fn run_native(client: &Client, operation: &str) -> Result<(), ClientError>
             carts.update("cart", |cart| cart.insert(1, 1)).await.unwrap();
             Ok(())
         }
+        "add_to_counter" => {
+            let carts = client.json::<OrMap<u32, Counter>>().mergeable();
+            carts.update("cart", |cart| cart.add(1, 1)).await.unwrap();
+            Ok(())
+        }
+        "update_or_remove" => {
+            client.strings().compare_and_update_or_remove("new", |_| Ok(None)).await.unwrap();
+            Ok(())
+        }
+        "lease" => client.acquire_lease("lease", Duration::from_secs(10)).await.unwrap().release().await,
         "incr" => {
             client.incr("counter", 1).await.unwrap();
             Ok(())

@@ -252,7 +252,9 @@ impl<'a> Inspection<'a> {
             Kind::MemberOutOfDate => self.cluster.has_out_of_date_member(),
             Kind::RestoreUnfinished => self.plan.has(Feature::Restores),
             Kind::QuotaFull => self.plan.has(Feature::Quotas) || self.plan.has(Feature::CollectionQuota),
-            Kind::TooManySiblings => self.plan.has(Feature::Carts) || self.plan.has(Feature::Locks),
+            Kind::TooManySiblings => {
+                [Feature::Carts, Feature::Counters, Feature::Locks].into_iter().any(|feature| self.plan.has(feature))
+            }
             Kind::StorageUnhealthy if named.iter().all(|node| self.injector.has_lost_data(*node)) => true,
             Kind::StorageUnhealthy | Kind::DiskAlmostFull => has_recent(Layer::Disk) || has_recent(Layer::Memory),
             Kind::RedisLosesData => {

@@ -426,10 +426,11 @@ impl Injector {
                 impairment.end = now;
             }
         }
-        // Carts and updates use sloppy quorums. The second copy of a write can be a hint, which catching up does not restore.
+        // With sloppy quorums, the second copy of a write can be a hint, which catching up does not restore.
         let is_impaired =
             |node| self.timeline.impairments.iter().any(|one| one.node == node && one.end == Duration::MAX);
-        let uses_sloppy_quorums = self.plan.has(Feature::Carts) || self.plan.has(Feature::Updates);
+        let uses_sloppy_quorums =
+            [Feature::Carts, Feature::Updates, Feature::Counters].into_iter().any(|feature| self.plan.has(feature));
         if !uses_sloppy_quorums && self.loss.as_ref().is_some_and(|loss| !is_impaired(loss.node)) {
             self.loss = None;
         }

@@ -54,7 +54,12 @@ pub(super) enum Feature {
     Carts,
     /// Clients that each reach only one node update mergeable values.
     Updates,
+    /// Such clients add to and remove mergeable counters.
+    Counters,
     Locks,
+    Leases,
+    /// The lease is in an atomic namespace.
+    AtomicLeases,
     /// A client checks that keys last as long as their TTL.
     Lifetimes,
     /// Those keys are in an atomic namespace.
@@ -145,7 +150,7 @@ pub(super) enum Feature {
 }
 
 /// Every feature, with the percentage of seeds that select it. Features that need much simulated time are rarer.
-const FEATURES: [(Feature, u32); 67] = [
+const FEATURES: [(Feature, u32); 70] = [
     (Feature::MoreNodes, 40),
     (Feature::Sites, 25),
     (Feature::LossyNetwork, 40),
@@ -166,7 +171,10 @@ const FEATURES: [(Feature, u32); 67] = [
     (Feature::Scripts, 50),
     (Feature::Carts, 30),
     (Feature::Updates, 25),
+    (Feature::Counters, 20),
     (Feature::Locks, 25),
+    (Feature::Leases, 20),
+    (Feature::AtomicLeases, 35),
     (Feature::Lifetimes, 30),
     (Feature::AtomicLifetimes, 40),
     (Feature::SeveralWrongClocks, 30),
@@ -236,6 +244,7 @@ const SERVER_FAULTS: [(Fault, u32); 2] = [(Fault::FailOverServer, 40), (Fault::E
 /// The namespaces of the applications that do not use the default namespace.
 pub(super) const CARTS: &str = "carts";
 pub(super) const LOGINS: &str = "logins";
+pub(super) const LEASES: &str = "leases";
 pub(super) const LIFETIMES: &str = "lifetimes";
 pub(super) const ARCHIVE: &str = "archive";
 /// An empty namespace into which the backup of the archive is restored.
@@ -479,6 +488,7 @@ impl Plan {
             (self.has(Feature::LargeValues) && self.has(Feature::AtomicValues)).then(|| namespace(VALUES)),
             (self.has(Feature::Collections) && self.has(Feature::AtomicCollections)).then(|| namespace(COLLECTIONS)),
             (self.has(Feature::Lifetimes) && self.has(Feature::AtomicLifetimes)).then(|| namespace(LIFETIMES)),
+            (self.has(Feature::Leases) && self.has(Feature::AtomicLeases)).then(|| namespace(LEASES)),
             self.has(Feature::Queue).then(|| namespace(QUEUE)),
             self.has(Feature::Announcements).then(|| namespace(ANNOUNCED)),
             self.has(Feature::Restores).then(|| namespace(RESTORED)),
@@ -542,6 +552,7 @@ impl Plan {
             (Some(Feature::Backups), ARCHIVE, at_level(Consistency::Quorum)),
             (Some(Feature::Backups), COPY, at_level(Consistency::Quorum)),
             (Some(Feature::Ledger), LEDGER, at_level(Consistency::Quorum)),
+            (Some(Feature::Leases), LEASES, at_level(Consistency::Quorum)),
             (Some(Feature::Lifetimes), LIFETIMES, at_level(Consistency::Quorum)),
             (Some(Feature::Queue), QUEUE, at_level(Consistency::Quorum)),
             (Some(Feature::Streams), STREAMS, at_level(Consistency::Quorum)),

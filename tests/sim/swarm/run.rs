@@ -17,6 +17,8 @@ use rand::RngExt;
 use crate::cluster::Cluster;
 use crate::linearizability::history::Tally;
 use crate::linearizability::model::Command;
+use crate::swarm::applications::counters::Counters;
+use crate::swarm::applications::leases::Leases;
 use crate::swarm::applications::logins::Logins;
 use crate::swarm::applications::registers::{self, Registers};
 use crate::swarm::applications::updates::Updates;
@@ -93,6 +95,12 @@ pub(super) async fn run(plan: Plan, simulation: Simulation) -> Report {
     let mut others = applications::select(&plan, &cluster, &client, &journal);
     if plan.has(Feature::Updates) {
         others.push(Box::new(Updates::new(&plan, &cluster, &client, &journal).await));
+    }
+    if plan.has(Feature::Counters) {
+        others.push(Box::new(Counters::new(&plan, &cluster, &client).await));
+    }
+    if plan.has(Feature::Leases) {
+        others.push(Box::new(Leases::new(&plan, &cluster, &client).await));
     }
     let mut run = Run {
         registers: Registers::new(&plan, workload, &cluster, &client).await,

@@ -13,8 +13,10 @@ use dynamomini::types::Consistency;
 use futures_util::future::join_all;
 
 use self::checker::{MONOTONIC_CONTEXTS, find_violations};
+pub(super) use self::history::Outcome;
 use self::history::{FinalState, History, Worker, keys, values};
 use self::updates::Shoppers;
+pub(super) use self::updates::outcome;
 use crate::cluster::Cluster;
 use crate::swarm::applications::{Application, Round, RoundResult, Verdict, ensure};
 use crate::swarm::plan::{CARTS, Feature, Plan, namespace};

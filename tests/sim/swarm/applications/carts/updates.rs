@@ -34,7 +34,7 @@ struct Item {
     removals: Vec<Outcome>,
 }
 
-fn outcome<T>(result: &Result<T, TypedError>) -> Outcome {
+pub(crate) fn outcome<T>(result: &Result<T, TypedError>) -> Outcome {
     match result {
         Ok(_) => Outcome::Acknowledged,
         Err(error) if error.may_have_applied() => Outcome::Unknown,
