@@ -6,12 +6,13 @@ use crate::cargo::{cargo, target_dir};
 use crate::processes::{Cluster, output, stderr};
 
 /// The name of each example, and text that its output must contain.
-const EXAMPLES: [(&str, &str); 7] = [
+const EXAMPLES: [(&str, &str); 8] = [
     ("blocking", "hello\n"),
     ("bulk_load", "200 keys found"),
     ("cart", "{\"bread\": 1, \"milk\": 2, \"pears\": 4}\n"),
     ("counter", "60 visits\n"),
     ("quickstart", "settled: apples,milk,pears\n"),
+    ("shop", "order:{ann}:0000000001: {\"tea\": 3}\n"),
     ("typed", "2 users\n"),
     ("watch", "example/order/1 has expired\n"),
 ];

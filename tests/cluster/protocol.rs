@@ -8,6 +8,7 @@ use dynamomini_model::version::{Actor, Context, Dot, RequestId, Stamp};
 use dynamomini_transport::tls::ring_provider;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::fields;
+use dynamomini_wire::range::RangeReply;
 use dynamomini_wire::rpc::{KeyContext, KeyRead, PutAck, Reply, SiblingInfo};
 use dynamomini_wire::transact::{TransactReply, Versioned};
 use quinn::crypto::rustls::QuicClientConfig;
@@ -97,6 +98,24 @@ async fn example_requests_are_served() {
     let reply = exchange(&connection, &delete, 3).await;
     assert!(matches!(&reply, Reply::Put(results) if matches!(results[..], [Ok(_)])), "{reply:?}");
     assert_eq!(library.get("cart").await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn example_range_is_served() {
+    let [request, example_reply] = examples("Ranges");
+    let cluster = Cluster::start(&["--storage", "memory"]).await;
+    let library = cluster.client().await.strings();
+    let connection = connect(&cluster, "dynamomini/6").await;
+    eventually("the cluster accepts writes", async || library.set("o:{a}:1", "milk").await.is_ok()).await;
+    library.set("o:{a}:2", "tea").await.unwrap();
+    library.set("o:{b}:3", "bread").await.unwrap();
+
+    for reply in [decode(example_reply, 6), exchange(&connection, &request, 6).await] {
+        let Reply::Range(RangeReply { items, resume }) = reply else { panic!("{reply:?}") };
+        let [(key, found)] = &items[..] else { panic!("{items:?}") };
+        assert_eq!((&key[..], &found.siblings[0].value[..]), (&b"o:{a}:2"[..], &b"tea"[..]));
+        assert_eq!(resume.as_ref(), Some(key));
+    }
 }
 
 #[tokio::test]

@@ -4,5 +4,6 @@
 
 mod cleanup;
 mod faults;
+mod shop;
 
 type TestResult = Result<(), Box<dyn std::error::Error>>;

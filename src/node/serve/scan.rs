@@ -1,7 +1,6 @@
 //! Serves scans, ranges and counts. They read the replicas directly, so in an atomic namespace they must also account
 //! for the changes that only the sequencer has.
 
-use dynamomini_common::limits;
 use dynamomini_coordinator::range::RangeRead;
 use dynamomini_coordinator::scan::PageEnd;
 use dynamomini_coordinator::scope::RequestScope;
