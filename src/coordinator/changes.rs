@@ -27,7 +27,6 @@
 //! changed key from a majority of the owners at any level. It also repeats the changes that were made in the minute before
 //! the client's watermark.
 
-mod polls;
 mod prefixes;
 
 use std::collections::BTreeMap;
@@ -59,7 +58,6 @@ use dynamomini_wire::rpc::{KeyRead, ScanCursor};
 use futures_util::future::{BoxFuture, try_join_all};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-pub use self::polls::Polls;
 use self::prefixes::Prefixes;
 use crate::consensus::preferred_owner;
 use crate::expiry::ExpiredRead;

@@ -8,11 +8,11 @@ use dynamomini_model::types::Bucket;
 use dynamomini_replica::shards::Shards;
 use tracing::Span;
 
-use crate::changes::Polls;
 use crate::driver;
 use crate::inbox::Inbox;
 use crate::machine::{Input, StateMachine};
 use crate::shared::{ReplicaTimeouts, Shared};
+use crate::watch_polls::WatchPolls;
 
 /// Runs the requests of clients against the replicas of their keys.
 ///
@@ -20,7 +20,7 @@ use crate::shared::{ReplicaTimeouts, Shared};
 /// [state machine](super::machine), which one [task](super::driver) drives.
 pub struct Coordinator {
     pub shared: Arc<Shared>,
-    pub watch_polls: Polls,
+    pub watch_polls: WatchPolls,
     shards: Shards,
     inboxes: Vec<Arc<Inbox<Input>>>,
 }
@@ -37,7 +37,12 @@ impl Coordinator {
     pub fn new(base: NodeHandles, timeouts: ReplicaTimeouts) -> Arc<Self> {
         let shards = base.replica.shards();
         let inboxes = std::iter::repeat_with(|| Arc::new(Inbox::new())).take(shards.count()).collect();
-        Arc::new(Self { shared: Arc::new(Shared::new(base, timeouts)), watch_polls: Polls::default(), shards, inboxes })
+        Arc::new(Self {
+            shared: Arc::new(Shared::new(base, timeouts)),
+            watch_polls: WatchPolls::default(),
+            shards,
+            inboxes,
+        })
     }
 
     /// Starts an operation on a key in this bucket. Operations of one bucket start in the order of these calls.

@@ -60,6 +60,7 @@ mod settle;
 mod shared;
 mod transfer_locks;
 mod transit;
+mod watch_polls;
 mod write;
 
 pub use coordinator::Coordinator;
@@ -84,6 +85,7 @@ pub use put::put;
 pub use put_context::ClientPut;
 pub use scan::scan;
 pub use shared::ReplicaTimeouts;
+pub use watch_polls::WatchPolls;
 
 use crate::quorum::{ReplicaFailure, Tally};
 use crate::scope::RequestScope;

@@ -13,7 +13,7 @@ use crate::limits;
 
 /// The polls of all watches on one node.
 #[derive(Debug)]
-pub struct Polls {
+pub struct WatchPolls {
     /// Limits the polls that wait for changes.
     waiting: Semaphore,
     /// Limits the polls that return as soon as they have read.
@@ -26,15 +26,15 @@ pub struct Polls {
 }
 
 /// The registration of a shared poll, which is removed on drop.
-pub(super) struct SharedPollGuard<'a> {
-    polls: &'a Polls,
+pub(crate) struct SharedPollGuard<'a> {
+    polls: &'a WatchPolls,
     peer: &'a Peer,
     id: u64,
     /// Closes when the client ends the poll.
-    pub(super) ended: oneshot::Receiver<()>,
+    pub(crate) ended: oneshot::Receiver<()>,
 }
 
-impl Default for Polls {
+impl Default for WatchPolls {
     fn default() -> Self {
         Self {
             waiting: Semaphore::new(limits::WATCH_POLLS_MAX),
@@ -46,9 +46,9 @@ impl Default for Polls {
     }
 }
 
-impl Polls {
+impl WatchPolls {
     /// Admits a poll that waits for changes.
-    pub(super) fn admit_waiting(&self) -> Result<SemaphorePermit<'_>, ServeError> {
+    pub(crate) fn admit_waiting(&self) -> Result<SemaphorePermit<'_>, ServeError> {
         self.waiting.try_acquire().map_err(|_| {
             let max = limits::WATCH_POLLS_MAX;
             ServeError::Limit(format!("this node already serves {max} polls of watches, which is the limit").into())
@@ -57,7 +57,7 @@ impl Polls {
 
     /// Admits a poll that does not wait for changes. Such polls queue for their own permits, so a burst of new watches
     /// cannot displace the established ones.
-    pub(super) async fn admit_reading(&self, deadline: Instant) -> Result<SemaphorePermit<'_>, ServeError> {
+    pub(crate) async fn admit_reading(&self, deadline: Instant) -> Result<SemaphorePermit<'_>, ServeError> {
         // The watch will have to wait next. If it cannot, it must fail now.
         if self.waiting.available_permits() == 0 {
             return self.admit_waiting();
@@ -73,7 +73,7 @@ impl Polls {
         limits::WATCH_POLLS_MAX - self.waiting.available_permits()
     }
 
-    pub(super) fn register<'a>(&'a self, peer: &'a Peer, id: u64) -> SharedPollGuard<'a> {
+    pub(crate) fn register<'a>(&'a self, peer: &'a Peer, id: u64) -> SharedPollGuard<'a> {
         let (sender, ended) = oneshot::channel();
         self.shared.lock().insert((peer.number(), id), sender);
         SharedPollGuard { polls: self, peer, id, ended }
@@ -84,7 +84,7 @@ impl Polls {
         self.shared.lock().remove(&(peer.number(), id));
     }
 
-    pub(super) fn mark_watched(&self, keyspace: &Keyspace) {
+    pub(crate) fn mark_watched(&self, keyspace: &Keyspace) {
         if self.keyspaces.lock().insert(keyspace.clone(), Instant::now()).is_none() {
             self.keyspace_added.notify_one();
         }
