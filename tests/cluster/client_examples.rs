@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use crate::cargo::{cargo, target_dir};
-use crate::processes::{Cluster, output, stderr};
+use crate::processes::{Cluster, output, run, stderr};
 
 /// The name of each example, and text that its output must contain.
 const EXAMPLES: [(&str, &str); 8] = [
@@ -24,6 +24,8 @@ async fn examples_run() {
     cargo(&build.chain(targets.iter().map(String::as_str)).collect::<Vec<&str>>());
 
     let cluster = Cluster::start(&["--storage", "memory"]).await;
+    let created = run(&["namespace", "create", "shop", "--atomic", "--config", &cluster.client_config()]).await;
+    assert!(created.status.success(), "{}", stderr(&created));
     for (name, expected) in EXAMPLES {
         let mut command = Command::new(target_dir().join("debug/examples").join(name));
         command.args((name == "bulk_load").then_some("200")).arg(cluster.client_config());

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use dynamomini_model::types::{ClusterName, NodeName};
+use dynamomini_model::types::{ClusterName, Namespace, NodeName};
 use proptest::prelude::*;
 
 use super::*;
