@@ -117,7 +117,7 @@ pub mod cluster {
 }
 
 /// Compiles the examples in the client manual as doctests.
-#[cfg(all(doctest, feature = "json"))]
+#[cfg(all(doctest, feature = "json", feature = "testkit"))]
 #[doc = include_str!("../docs/applications/rust.md")]
 struct Manual;
 

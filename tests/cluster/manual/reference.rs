@@ -159,6 +159,7 @@ fn limit_tables() {
                 "Bytes that a Redis transaction scans or copies for one key",
                 format!("{} GiB", dynamomini_commands::limits::REDIS_TRANSACTION_WORK_MAX >> 30),
             ),
+            ("Keys in a page of a range or a scan", count(limits::SCAN_PAGE_MAX)),
             ("Backups in one series", count(dynamomini_backup::limits::BACKUP_CHAIN_MAX)),
         ],
     );
