@@ -22,6 +22,8 @@ use crate::{Context, Usage, out_file, output, scan};
 const SAVE_AFTER_CHANGE: Duration = Duration::from_secs(1);
 /// How often the resume token is saved while nothing changes.
 const SAVE_WHEN_IDLE: Duration = Duration::from_secs(60);
+/// The time between two attempts to start the watch.
+const START_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Arguments of `watch`.
 #[derive(Debug, clap::Args)]
@@ -148,9 +150,15 @@ struct Printer<'a> {
 
 impl Printer<'_> {
     async fn run(&mut self, watch: &mut Watch) -> anyhow::Result<()> {
+        let start = loop {
+            match watch.begin().await {
+                Err(error) if error.is_retryable() => output::note(&format!("failed to start: {error}; will retry")),
+                start => break start?,
+            }
+            sleep(START_RETRY_DELAY).await;
+        };
         let mut interrupt = signal(SignalKind::interrupt())?;
         let is_json = self.context.output.is_json();
-        let start = watch.begin().await?;
         let first = if is_json { format!("{}\n", json!({"resume": start.to_string()})) } else { String::new() };
         if !self.print(&first, start)? {
             return Ok(());
