@@ -166,7 +166,7 @@ impl DataReader {
 
     /// Counts an entry, computes the position of its key in the sort order, and checks that the keys are ascending.
     fn locate(&mut self, entry: Entry) -> anyhow::Result<(KeyPosition, Entry)> {
-        let position = KeyPosition::new(&self.hash, &self.metadata, &entry.key.0);
+        let position = self.metadata.position_of(&self.hash, &entry.key.0);
         let position = position.filter(|position| Some(position) > self.last.as_ref());
         let position = position.context("the keys are out of order")?;
         self.last = Some(position.clone());

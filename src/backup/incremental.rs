@@ -15,7 +15,7 @@ use dynamomini_wire::rpc::Fetched;
 use crate::manifest::BackupMetadata;
 use crate::reader::BackupReader;
 use crate::writer::BackupWriter;
-use crate::{Entry, KeyPosition, ResumePoint, waiting};
+use crate::{Entry, ResumePoint, waiting};
 
 /// The comparison of the cluster with the previous backups.
 pub(super) struct Diff {
@@ -67,7 +67,7 @@ impl Diff {
         let name = fetcher.namespace.as_str();
         for (key, fetched) in items {
             let storage_key = record::namespaced_key(fetcher.namespace, &key);
-            let current_position = KeyPosition::new(&self.previous.hash, &self.metadata, &storage_key);
+            let current_position = self.metadata.position_of(&self.previous.hash, &storage_key);
             let mut previous_digest = None;
             // Read the previous backups up to this key. The page lists the cluster's keys in order. An earlier key that
             // appears only in the previous backups therefore no longer exists in the cluster.

@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
+use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::keyspace::Keyspace;
+use dynamomini_model::record;
 use dynamomini_model::types::{Bucket, ClusterName, Namespace, NamespacePolicy, Partitions, Quota, RateLimit, Site};
 use dynamomini_placement::redis_databases::RedisDatabases;
 use dynamomini_placement::redis_mapping::RedisMapping;
@@ -84,6 +87,14 @@ impl BackupMetadata {
     /// Returns whether any ID in `lineages` is also a lineage ID of the cluster that was backed up.
     pub fn shares_lineage(&self, lineages: &[String]) -> bool {
         self.lineages.iter().any(|lineage| lineages.contains(lineage))
+    }
+
+    /// Computes the position of a namespaced storage key. Returns `None` if the key is malformed.
+    pub fn position_of(&self, hash: &ClusterHash, storage_key: &Bytes) -> Option<KeyPosition> {
+        let (namespace, key) = record::split_namespaced_key(storage_key)?;
+        let keyspace = self.keyspaces.get(&namespace).map_or(namespace.as_str(), Keyspace::as_str);
+        let bucket = self.partitions.bucket_of(hash.position_in(keyspace, &key));
+        Some(KeyPosition { namespace: namespace.to_string(), bucket, key })
     }
 
     /// Returns whether a namespace had key groups, which determine the order of its keys.

@@ -1,12 +1,7 @@
 //! The order of keys in a backup, and the choice of a key's latest entry in a chain of incremental backups.
 
 use bytes::Bytes;
-use dynamomini_model::hash::ClusterHash;
-use dynamomini_model::keyspace::Keyspace;
-use dynamomini_model::record;
 use dynamomini_model::types::Bucket;
-
-use crate::manifest::BackupMetadata;
 
 /// A key's position in scan order: by namespace, then by bucket, then by key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -16,16 +11,6 @@ pub struct KeyPosition {
     pub bucket: Bucket,
     /// The key without its namespace.
     pub key: Bytes,
-}
-
-impl KeyPosition {
-    /// Computes the position of a namespaced storage key. Returns `None` if the key is malformed.
-    pub fn new(hash: &ClusterHash, metadata: &BackupMetadata, storage_key: &Bytes) -> Option<Self> {
-        let (namespace, key) = record::split_namespaced_key(storage_key)?;
-        let keyspace = metadata.keyspaces.get(&namespace).map_or(namespace.as_str(), Keyspace::as_str);
-        let bucket = metadata.partitions.bucket_of(hash.position_in(keyspace, &key));
-        Some(Self { namespace: namespace.to_string(), bucket, key })
-    }
 }
 
 /// Performs one step of a merge. `heads` holds the next key of each backup, newest backup first.

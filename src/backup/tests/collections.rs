@@ -18,7 +18,7 @@ use crate::reader::{BackupReader, ReadOptions};
 use crate::tests::metadata;
 use crate::verify::verify;
 use crate::writer::{BackupWriter, DirWriter};
-use crate::{BackupMetadata, Entry, KeyPosition, Manifest, Scope};
+use crate::{BackupMetadata, Entry, Manifest, Scope};
 
 /// Returns the pages of a list that is large enough to have inner pages, followed by its header.
 fn list(key: &'static str, id: u64) -> Pages {
@@ -43,7 +43,7 @@ fn write_backup(dir: &Path, number: u32, parent: Option<u32>, name: &str, record
         let record = value.is_some().then(|| Blob(record::encode(&hash, &key, &state)));
         entries.push(Entry { key: Blob(key), record });
     }
-    entries.sort_by_key(|entry| KeyPosition::new(&hash, &metadata, &entry.key.0));
+    entries.sort_by_key(|entry| metadata.position_of(&hash, &entry.key.0));
 
     let manifest = Manifest::new(metadata, Scope::Namespace(name), parent);
     let mut writer = BackupWriter::Files(Box::new(DirWriter::new(Backup::path_for(dir, number), manifest).unwrap()));

@@ -107,11 +107,11 @@ fn positions_follow_scan_order() {
     let hash = ClusterHash::new(&metadata().cluster);
     let partitions = metadata().partitions;
     let namespace = Namespace::default();
-    let position = |key: &[u8]| KeyPosition::new(&hash, &metadata(), &record::namespaced_key(&namespace, key)).unwrap();
+    let position = |key: &[u8]| metadata().position_of(&hash, &record::namespaced_key(&namespace, key)).unwrap();
     let one = position(b"one");
     assert_eq!(one.bucket, partitions.bucket_of(hash.position(&namespace, b"one")));
     assert_eq!((&*one.namespace, &one.key[..]), ("default", &b"one"[..]));
-    assert_eq!(KeyPosition::new(&hash, &metadata(), &Bytes::from_static(b"no zero")), None);
+    assert_eq!(metadata().position_of(&hash, &Bytes::from_static(b"no zero")), None);
 }
 
 #[test]

@@ -136,15 +136,15 @@ fn dropped_namespace_stays_dropped_although_the_file_lists_it() {
 fn only_the_current_incarnation_accepts_writes() {
     let view = after(&[create("a"), create("a-b"), drop_("a"), create("a"), drop_("filed"), create("file")]);
     let catalog = view.catalog();
-    for accepted in ["default", "a.4", "a-b.2", "file.6", "fil", "configured-later"] {
+    for accepted in ["default", "a.1000000004", "a-b.1000000002", "file.1000000006", "fil", "configured-later"] {
         assert!(catalog.accepts(accepted), "{accepted}");
     }
-    for rejected in ["a", "a.1", "a.9", "filed", "filed.9", "future.9"] {
+    for rejected in ["a", "a.1000000001", "a.4", "a.9", "filed", "filed.9", "future.9"] {
         assert!(!catalog.accepts(rejected), "{rejected}");
     }
     let dropped =
         |version| catalog.dropped_after(version).iter().map(|(_, keyspace)| keyspace.to_string()).collect::<Vec<_>>();
-    assert_eq!([dropped(0), dropped(3), dropped(5)], [&["a.1", "filed"][..], &["filed"], &[]]);
+    assert_eq!([dropped(0), dropped(3), dropped(5)], [&["a.1000000001", "filed"][..], &["filed"], &[]]);
 }
 
 #[test]
@@ -178,6 +178,7 @@ fn oldest_drop_is_forgotten_unless_it_was_configured() {
     let old = |version| Keyspace::created(&name("old"), version);
     catalog.dropped.extend((2..=limits::DROPPED_NAMESPACES_MAX as u64).map(|version| (old(version), version)));
     let catalog = drop_("orders").apply(view.info(), &catalog).unwrap().catalog.unwrap();
-    assert!(catalog.is_sound() && catalog.dropped.contains_key("filed") && catalog.dropped.contains_key("orders.2"));
+    assert!(catalog.is_sound() && catalog.dropped.contains_key("filed"));
+    assert!(catalog.dropped.contains_key("orders.1000000002"));
     assert_eq!([2, 3].map(|version| catalog.dropped.contains_key(&old(version))), [false, true]);
 }
