@@ -1,5 +1,7 @@
 //! `dynamomini range`: lists keys in order.
 
+use std::num::NonZeroU64;
+
 use dynamomini_client::{Cursor, KeyRange, RangeOptions};
 use dynamomini_common::limits;
 use serde_json::json;
@@ -39,8 +41,8 @@ pub(crate) struct Args {
     #[arg(long)]
     values: bool,
     /// Stop after this many keys.
-    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
-    limit: Option<u64>,
+    #[arg(long, value_name = "NUMBER")]
+    limit: Option<NonZeroU64>,
     /// Continue after the page that printed this cursor. The range and its direction must be the same.
     #[arg(long)]
     cursor: Option<Cursor>,
@@ -73,7 +75,7 @@ impl Args {
         let Self { reverse, values, limit, mut cursor, connect, .. } = self;
         let is_json = context.output.is_json();
         connect.run(context, async |client, config| {
-            let mut remaining = limit.unwrap_or(u64::MAX);
+            let mut remaining = limit.map_or(u64::MAX, NonZeroU64::get);
             loop {
                 let limit = u32::try_from(remaining.min(limits::SCAN_PAGE_MAX as u64))?;
                 let options = RangeOptions::default().limit(limit).reverse(reverse).keys_only(!values).r(config.r);

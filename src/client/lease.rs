@@ -26,8 +26,11 @@ pub use self::keeper::LeaseLost;
 use self::keeper::{BACKOFF, BACKOFF_MAX, Keeper, LOG_TARGET, ReleaseReply, Status, read, time_until};
 use crate::{CausalContext, Client, ClientError, ErrorKind, PutOptions, TypedError, limits};
 
-/// The suffix that turns the key of a lease into the key of its fencing number.
-const FENCE_SUFFIX: &[u8] = b":fence";
+/// Returns the key of a lease's fencing number. It starts with the lease's key, so that the same grants cover it. Its hash
+/// tag gives it the same owners, so that the same side of a partition has a majority for both.
+fn fence_key(key: &[u8]) -> Bytes {
+    [key, b":fence:{", key, b"}"].concat().into()
+}
 
 /// A lock that its holder keeps for as long as it lives and reaches the cluster. It renews itself in the background, and
 /// is released when it is dropped.
@@ -57,8 +60,11 @@ const FENCE_SUFFIX: &[u8] = b":fence";
 ///
 /// # Keys
 ///
-/// The lease `KEY` also uses `KEY:fence`, which stays forever, and must be covered by the client's grants. If that key is
-/// deleted, the fencing numbers start again at 1. Keep leases out of namespaces that evict keys.
+/// The lease `KEY` also uses `KEY:fence:{KEY}`, which stays forever, and must be covered by the client's grants. If that key
+/// is deleted, the fencing numbers start again at 1. Keep leases out of namespaces that evict keys.
+///
+/// Acquiring a lease needs a majority of the owners of both keys. They have the same owners in a namespace that is atomic
+/// or has key groups. In any other, such as `default`, a network partition can leave neither side with both majorities.
 #[must_use = "a lease is released when it is dropped"]
 pub struct Lease {
     key: Bytes,
@@ -148,7 +154,7 @@ impl Client {
     /// number holds something else.
     pub async fn try_acquire_lease(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<Option<Lease>, TypedError> {
         let key = Bytes::copy_from_slice(key.as_ref());
-        let fence_key = Bytes::from([&key, FENCE_SUFFIX].concat());
+        let fence_key = fence_key(&key);
         rpc::check_key(&fence_key).map_err(ClientError::from)?;
         if !(limits::LEASE_TTL_MIN..=limits::LEASE_TTL_MAX).contains(&ttl) {
             let message = format!(

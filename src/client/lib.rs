@@ -143,8 +143,9 @@ pub use set::{BatchSet, SetOptions};
 use tokio::time::Instant;
 #[cfg(feature = "json")]
 pub use typed::Json;
-pub use typed::{AtomicWrite, Transaction};
-pub use typed::{BoxError, Codec, Raw, Typed, TypedChange, TypedError, TypedScan, TypedWatch, Utf8};
+pub use typed::{
+    AtomicWrite, BoxError, Codec, Raw, Transaction, Typed, TypedChange, TypedError, TypedScan, TypedWatch, Utf8,
+};
 pub use value::{CausalContext, Found, GetOptions, PutOptions, Several, Sibling, Written};
 pub use watch::{Change, Resume, Watch, WatchEvent, WatchOptions};
 

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use dynamomini::client::{Client, ClientError, Lease, LeaseLost, TypedError};
+use dynamomini::client::{Client, ClientError, KeyRange, Lease, LeaseLost, RangeOptions, TypedError};
+use dynamomini::cluster::NamespaceSettings;
 use dynamomini::types::{Namespace, NamespacePolicy};
 use dynamomini_common::limits;
 use futures_util::future::join_all;
@@ -118,7 +119,7 @@ fn delayed_acquisition_gets_a_new_fencing_number() {
         let slow = cluster.client(1).await;
         let fast = cluster.client(2).await;
         let mut delayed = Box::pin(try_acquire(&slow));
-        let has_taken_number = async { while !fast.get("leader:fence").await.unwrap().exists() {} };
+        let has_taken_number = async { while !fast.get("leader:fence:{leader}").await.unwrap().exists() {} };
         for node in 1..=3 {
             cluster.network.set(address(node).ip(), address(101).ip(), |link| link.latency *= 20);
         }
@@ -187,6 +188,22 @@ fn lease_is_lost_with_its_key_or_its_client() {
 }
 
 #[test]
+fn both_keys_of_a_lease_have_the_same_owners() {
+    with_cluster(three_nodes(), async |cluster| {
+        let admin = cluster.client(1).await;
+        admin.create_namespace(namespace("locks"), None, NamespaceSettings::default()).await.unwrap();
+        let client = admin.in_namespace(namespace("locks"));
+        for name in ["leader", "job:7", "job:{ann}:8"] {
+            let _lease = client.acquire_lease(name, TTL).await.unwrap();
+            let page = client.range(KeyRange::prefix(name), RangeOptions::default()).await.unwrap();
+            let [(lease_key, _), (fence_key, _)] = &page.items[..] else { panic!("{page:?}") };
+            let partition = |key| client.view().place(client.namespace(), key).1;
+            assert_eq!(partition(lease_key), partition(fence_key), "{name}");
+        }
+    });
+}
+
+#[test]
 fn invalid_lease_is_rejected() {
     with_cluster(three_nodes(), async |cluster| {
         let client = cluster.client(1).await;
@@ -195,7 +212,7 @@ fn invalid_lease_is_rejected() {
             assert!(error.to_string().contains("between 1s and 86400s"), "{error}");
         }
         for fence in ["text".to_owned(), u64::MAX.to_string()] {
-            client.set("leader:fence", fence).await.unwrap();
+            client.set("leader:fence:{leader}", fence).await.unwrap();
             assert!(matches!(client.acquire_lease(KEY, TTL).await, Err(TypedError::Decode { .. })));
         }
         assert!(!client.get(KEY).await.unwrap().exists());
