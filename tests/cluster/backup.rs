@@ -307,7 +307,7 @@ async fn check_export_from_backup(cluster: &Cluster, backups: &str, file: &str) 
 async fn check_restore_of_dropped_namespace(cluster: &Cluster, backups: &str) {
     cli(cluster, &["namespace", "drop", "orders", "--yes"]).await;
     let error = failure(cluster, &["backup", "restore", backups]).await;
-    assert!(error.contains("dynamomini namespace create orders --ttl 30days\n"), "{error}");
+    assert!(error.contains("dynamomini namespace create orders --ttl 30days --groups true\n"), "{error}");
 
     let restored = cli(cluster, &["backup", "restore", backups, "--create-namespaces"]).await;
     assert_eq!((&restored["keys"], &restored["namespaces"]), (&json!(2), &json!(["default", "orders"])));
