@@ -2,7 +2,7 @@
 //!
 //! Each owner gets one request for all the partitions whose quorum it is part of, and returns its first records of the
 //! range. Their responses cover the range up to the earliest point at which one of them has stopped. Up to there, the
-//! records of each partition are merged and settled as in a [scan](super::scan).
+//! records of each partition are merged and settled as in a [scan](mod@super::scan).
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
