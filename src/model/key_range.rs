@@ -5,8 +5,7 @@ use bytes::Bytes;
 /// A contiguous range of keys. Keys are compared byte by byte, so pad numbers with zeros to make them sort by value.
 ///
 /// ```
-/// use dynamomini::client::KeyRange;
-///
+/// # use dynamomini_model::key_range::KeyRange;
 /// let orders = KeyRange::prefix("order:{ann}:");
 /// assert!(orders.contains(b"order:{ann}:0042"));
 ///
