@@ -41,7 +41,7 @@ build() {
 # Prints the name of every test target. The unit tests of a crate are named after its directory.
 all_targets() {
     sed -n '/^\[\[test\]\]$/,/^name/s/^name = "\(.*\)"$/\1/p' Cargo.toml netem/Cargo.toml tests/model/Cargo.toml
-    grep --recursive --files-with-matches --extended-regexp '#\[(tokio::)?test' src | cut -d/ -f2 | sort -u
+    grep --recursive --files-with-matches --extended-regexp '^ *#\[(tokio::)?test' src | cut -d/ -f2 | sort -u
 }
 
 # build_parts PART...: builds the tests of the parts with one Cargo command.
