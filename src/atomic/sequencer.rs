@@ -523,7 +523,10 @@ impl Sequencer {
             }
         };
         let has_reference = staged.is_some() || self.staged.is_some();
-        self.is_bloated = has_reference || value.len() > Knob::RegisterSize.size(IDLE_REGISTER_BYTES_MAX);
+        // A register that has only its header cannot shrink, however large that is.
+        let has_changes = !self.draft.batch.changes.is_empty() || !self.draft.register.unapplied.is_empty();
+        let is_large = value.len() > Knob::RegisterSize.size(IDLE_REGISTER_BYTES_MAX);
+        self.is_bloated = has_reference || has_changes && is_large;
         let context = self.write_register(storage, value, context).await?;
         if let Some(record) = staged {
             self.draft.register.reference = Some(record.reference);

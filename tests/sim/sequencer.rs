@@ -432,6 +432,21 @@ async fn keep_busy<T>(cluster: &Cluster, node: usize, command: &str, work: impl 
     join(repeat, work).await.1
 }
 
+#[test]
+fn register_with_a_large_header_is_not_rewritten_forever() {
+    simulate(1, 0.0, |simulation| async move {
+        // Every header now exceeds the size above which an idle register is rewritten.
+        Knob::RegisterSize.shrink(16 * 1024);
+        let (cluster, sequencer, _) = start(simulation, 3, Duration::from_millis(10)).await;
+        cluster.client(1).await.set("key", "value").await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+
+        let before = batches_at(&cluster, &[sequencer]).await;
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(batches_at(&cluster, &[sequencer]).await, before);
+    });
+}
+
 /// Some of the fences arrive while the sequencer stages its changes.
 #[test]
 fn fence_starts_no_second_sequencer() {
