@@ -182,6 +182,7 @@ proptest! {
 
     #[test]
     fn map_matches_the_model(history in histories()) {
+        let writers = REPLICAS + history.iter().filter(|(_, step)| matches!(step, Step::Restart)).count();
         for (map, model) in run::<Map>(history) {
             // `get` shows only one of the concurrent insertions.
             let stored = serde_json::to_value(&map).unwrap();
@@ -193,6 +194,7 @@ proptest! {
             }
             prop_assert!(map.iter().all(|(key, value)| live.contains(&(*key, *value))));
             prop_assert_eq!(live, model.live());
+            prop_assert!(stored["seen"].as_object().unwrap().len() <= writers);
         }
     }
 
