@@ -16,9 +16,11 @@ limited() (
     wait "$!"
 )
 
-# targets_of PART...: prints the Cargo targets that hold the tests of the parts.
+# targets_of PART...: prints the Cargo targets that hold the tests that the parts have in `$suite`.
 targets_of() {
-    awk -v parts=" $* " '/^[a-z]/ && index(parts, " " $1 " ") && !seen[$3]++ { print $3 }' tests/runner/parts.txt
+    awk -v parts=" $* " -v suite="$suite" '
+        /^[a-z]/ && index(parts, " " $1 " ") && (suite == "all" || $2 == suite) && !seen[$3]++ { print $3 }
+    ' tests/runner/parts.txt
 }
 
 # cargo_target_of TARGET: prints the Cargo target that holds the tests that a target of parts.txt has in `$suite`.
