@@ -16,27 +16,25 @@ use dynamomini_model::internal_key::InternalKey;
 use dynamomini_model::types::NodeId;
 use dynamomini_replica::quota::QuotaCheck;
 use dynamomini_wire::atomic::{Bundle, BundleReply, Outcome, Output, RegisterHeader, Transaction, Wait, WaitStep};
-use dynamomini_wire::blob;
-use dynamomini_wire::command::{Interpreter, LiveValue};
+use dynamomini_wire::command::Interpreter;
 use dynamomini_wire::error::ServeError;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::draft::{Draft, DraftState, Failure, Needs, TransactionState};
 use crate::execute::Environment;
-use crate::limits;
 use crate::memory::{charge_outcome, charge_reply};
 use crate::notifications::Source;
-use crate::request::{Request, Response, SessionRecord};
+use crate::request::{Request, Response};
+use crate::session_record::SessionRecord;
 use crate::space::Space;
 use crate::waiters::{Ticket, Waiters};
+use crate::{chain, limits};
 
 /// A batch takes no further transaction once its changes and notifications have this size.
 const BATCH_BYTES: usize = 1024 * 1024;
 /// A bundle ends once its outputs have this size. Its sender sends the remaining transactions again.
 const OUTPUT_BYTES: usize = 256 * 1024;
-/// The size of the largest output that a session's record keeps for a repeated bundle.
-const RECORDED_OUTPUT_MAX: usize = 1024 * 1024;
 /// The number of loads after which a batch that has completed a transaction ends, unless its current transaction has
 /// run long.
 const LOADS_MAX: usize = 8;
@@ -268,23 +266,32 @@ impl BatchRunner {
         }
     }
 
+    /// Makes the next bundle the current one, unless it has run before or its predecessors have not.
+    fn start_bundle(&mut self, environment: &Environment) -> Result<(), Pause> {
+        let draft = &environment.draft;
+        let bundle = &self.queue.front().ok_or(Pause::Done)?.bundle;
+        let earlier = earlier_response(draft, bundle)?;
+        let has_space = self.space == Space::Available;
+        let may_run =
+            earlier.is_none() && unless_missed(draft, |draft| chain::prepare_successor(draft, bundle, has_space))?;
+
+        let request = self.queue.pop_front().ok_or(Pause::Done)?;
+        if let Some(response) = earlier {
+            self.finished.push((request, response.map(|reply| charge_reply(&environment.reply_memory, reply))));
+            return Ok(());
+        }
+        let running = Running { request, outcomes: Vec::new(), output_bytes: 0, changing: 0 };
+        if may_run {
+            self.current = Some(running)
+        } else {
+            self.finish(running, draft)
+        }
+        Ok(())
+    }
+
     /// Starts the next bundle, or runs the next transaction of the current one.
     fn advance_bundle(&mut self, environment: &Environment, now: Instant) -> Option<Pause> {
-        let Some(mut running) = self.current.take() else {
-            let Some(request) = self.queue.front() else { return Some(Pause::Done) };
-            let earlier = match earlier_response(&environment.draft, &request.bundle) {
-                Ok(earlier) => earlier,
-                Err(pause) => return Some(pause),
-            };
-            let request = self.queue.pop_front()?;
-            match earlier {
-                Some(response) => {
-                    self.finished.push((request, response.map(|reply| charge_reply(&environment.reply_memory, reply))));
-                }
-                None => self.current = Some(Running { request, outcomes: Vec::new(), output_bytes: 0, changing: 0 }),
-            }
-            return None;
-        };
+        let Some(mut running) = self.current.take() else { return self.start_bundle(environment).err() };
 
         let index = running.outcomes.len();
         let transactions = &running.request.bundle.transactions;
@@ -434,19 +441,15 @@ impl BatchRunner {
         }
         let mut record_bytes = 0;
         if is_repeated || changing > 0 && request.bundle.may_write() {
-            let recorded = |outcome: &Outcome| match outcome {
-                Ok(output) if output.size() > RECORDED_OUTPUT_MAX => Err(ServeError::Uncertain(
-                    "the command was applied, but its reply did not arrive and was too large to be recorded".into(),
-                )),
-                outcome => outcome.clone(),
-            };
-            let record = SessionRecord { sequence, outcomes: outcomes[..changing].iter().map(recorded).collect() };
-            let value = LiveValue { value: blob::encode(&record).0, expires_at: None };
-            record_bytes = value.value.len();
+            let recorded =
+                if chain::can_be_followed(&request.bundle, &outcomes, changing) { outcomes.len() } else { changing };
+            let record = SessionRecord::encode(sequence, &outcomes[..recorded]);
+            record_bytes = record.len();
             let draft = &mut *draft.lock();
-            draft.put(InternalKey::Session.key(&[session]), Some(value), None);
-            // The register has room for this record beyond the limit of a transaction.
-            draft.batch.failure = None;
+            draft.unrecorded.on_repeated(&request.bundle);
+            SessionRecord::store(draft, session, record);
+        } else if chain::can_be_followed(&request.bundle, &outcomes, 0) {
+            draft.lock().unrecorded.insert(&request.bundle, SessionRecord::encode(sequence, &outcomes));
         }
 
         let total_bytes = draft.lock().batch.changes.bytes();
@@ -687,6 +690,9 @@ impl BatchRunner {
         let later = self.waiters.due().chain(&self.queue).map(|request| (&request.bundle, 0));
         'bundles: for (bundle, skipped) in current.chain(later) {
             drop(earlier_response(draft, bundle));
+            for earlier in &bundle.chain.after {
+                drop(SessionRecord::load(&mut draft.lock(), earlier.session));
+            }
             for (transaction, _) in bundle.transactions.iter().skip(skipped) {
                 if Instant::now() >= until || draft.lock().batch.bytes() >= Knob::TransactionSize.size(BATCH_BYTES) {
                     break 'bundles;
@@ -846,18 +852,22 @@ fn earlier_response(draft: &Draft, bundle: &Bundle) -> Result<Option<Result<Bund
     if !bundle.may_write() {
         return Ok(None);
     }
+    Ok(match unless_missed(draft, |draft| SessionRecord::load(draft, bundle.session))? {
+        Ok(None) => None,
+        Ok(Some(record)) if record.sequence < bundle.sequence => None,
+        Ok(Some(record)) if record.sequence == bundle.sequence => Some(Ok(BundleReply::Done(record.outcomes))),
+        Ok(Some(_)) => Some(Err(ServeError::Uncertain("a later bundle of the session has run".into()))),
+        Err(error) => Some(Err(error)),
+    })
+}
+
+/// Returns the result of a step, unless it has missed a key.
+fn unless_missed<T>(draft: &Draft, step: impl FnOnce(&mut DraftState) -> T) -> Result<T, Pause> {
     let draft = &mut *draft.lock();
     let misses = draft.batch.needs.count();
-    let record = draft.entry(&InternalKey::Session.key(&[bundle.session])).value;
+    let result = step(draft);
     if draft.batch.needs.count() > misses {
         return Err(Pause::Load { required: draft.batch.needs.keys.len() });
     }
-    Ok(record.and_then(|record| match blob::decode::<SessionRecord>(&record.0) {
-        Ok(record) if record.sequence < bundle.sequence => None,
-        Ok(record) if record.sequence == bundle.sequence => Some(Ok(BundleReply::Done(record.outcomes))),
-        Ok(_) => Some(Err(ServeError::Uncertain("a later bundle of the session has run".into()))),
-        Err(error) => {
-            Some(Err(ServeError::Uncertain(format!("the record of the session is unreadable: {error}").into())))
-        }
-    }))
+    Ok(result)
 }

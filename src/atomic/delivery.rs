@@ -16,7 +16,7 @@ use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::{Consistency, NodeId, TraceId};
 use dynamomini_placement::quorum::Quorum;
 use dynamomini_placement::view::ClusterView;
-use dynamomini_wire::atomic::{Bundle, BundleReply, Transaction};
+use dynamomini_wire::atomic::{Bundle, BundleReply, Chain, Transaction};
 use dynamomini_wire::error::{ServeError, Verb};
 use dynamomini_wire::rpc;
 use dynamomini_wire::rpc::Reply;
@@ -25,6 +25,7 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
+use crate::chain::Arrivals;
 use crate::elector::{Elector, Route};
 use crate::limits;
 use crate::memory::charge_reply;
@@ -49,6 +50,7 @@ pub(super) struct Delivery {
     pub(super) coordinator: Arc<Coordinator>,
     electors: Mutex<HashMap<Keyspace, Arc<Elector>>>,
     sequencers: Mutex<HashMap<Keyspace, mpsc::Sender<Request>>>,
+    arrivals: Arrivals,
     orphans: mpsc::Sender<(Arc<Place>, Bytes)>,
 }
 
@@ -56,7 +58,7 @@ impl Delivery {
     pub(super) fn new(coordinator: Arc<Coordinator>, orphans: mpsc::Sender<(Arc<Place>, Bytes)>) -> Self {
         let electors = Mutex::new(coordinator.env.hash_map());
         let sequencers = Mutex::new(coordinator.env.hash_map());
-        Self { coordinator, electors, sequencers, orphans }
+        Self { coordinator, electors, sequencers, arrivals: Arrivals::default(), orphans }
     }
 
     pub(super) fn elector(&self, place: &Arc<Place>) -> Arc<Elector> {
@@ -78,6 +80,17 @@ impl Delivery {
         place: &Arc<Place>,
         bundle: &mut Bundle,
         deadline: Instant,
+    ) -> Result<BundleReply, ServeError> {
+        self.deliver_with(place, bundle, deadline, &|_| {}).await
+    }
+
+    /// Like [`Self::deliver`], but `on_failure` may change the bundle's chain after each attempt that has failed.
+    pub(super) async fn deliver_with(
+        &self,
+        place: &Arc<Place>,
+        bundle: &mut Bundle,
+        deadline: Instant,
+        on_failure: &(dyn Fn(&mut Bundle) + Sync),
     ) -> Result<BundleReply, ServeError> {
         let coordinator = &self.coordinator;
         let namespace = &place.namespace;
@@ -102,7 +115,9 @@ impl Delivery {
                 },
             };
             tracing::debug!(request = %trace_id(bundle), %namespace, ?route, %error, "failed to deliver a bundle");
-            bundle.is_repeated |= verb == Verb::Write && error.may_have_applied();
+            on_failure(bundle);
+            // Even reads must not run twice if a successor may write in between.
+            bundle.is_repeated |= (verb == Verb::Write || bundle.chain.is_followable) && error.may_have_applied();
             coverage::reached_if(bundle.is_repeated, Branch::AtomicBundleRepeated);
             if !error.is_retryable() || coordinator.env.is_stopping() {
                 return Err(error);
@@ -208,9 +223,14 @@ impl Delivery {
     }
 
     /// Sends a bundle to another node, and returns its response.
-    async fn call(&self, node: NodeId, bundle: Bundle, deadline: Instant) -> Result<BundleReply, ServeError> {
+    async fn call(&self, node: NodeId, mut bundle: Bundle, deadline: Instant) -> Result<BundleReply, ServeError> {
         let coordinator = &self.coordinator;
         debug_assert_ne!(node, coordinator.id, "a node does not send messages to itself");
+        // A node of 0.5.0 would ignore the predecessors. Without transactions, the bundle ends as if they had not run.
+        if !bundle.chain.after.is_empty() && coordinator.peer(node).protocol().is_none_or(|protocol| protocol < 6) {
+            bundle.transactions.clear();
+            bundle.chain = Chain::default();
+        }
         let view = coordinator.view();
         let options = CallOptions { trace: trace_id(&bundle), deadline, layout: Some(view.version()) };
         match coordinator.peers.request(node, rpc::Request::Bundle(bundle), options).await {
@@ -235,11 +255,20 @@ impl Delivery {
         let new_lease = || if has_lease { deadline.min(Instant::now() + 3 * POLL_TIME) } else { deadline };
         let mut lease = new_lease();
         let mut permit = None;
+        if !bundle.chain.after.is_empty() {
+            let until = deadline.min(Instant::now() + coordinator.timeouts.replica / 2);
+            // If a predecessor is still missing afterwards, the sequencer rejects the bundle.
+            let _has_arrived = timeout_at(until, Box::pin(self.arrivals.wait_for(&bundle.chain.after))).await;
+        }
         loop {
             wait_for_evictions(coordinator, &elector.place, &bundle, deadline).await;
             let copy = (has_lease && !is_poll).then(|| bundle.clone());
             let (respond, response) = oneshot::channel();
+            let followable = bundle.chain.is_followable.then_some((bundle.session, bundle.sequence));
             self.enqueue(elector, Request { permit: permit.take(), ..Request::new(bundle, lease, respond) })?;
+            if let Some((session, sequence)) = followable {
+                self.arrivals.insert(session, sequence);
+            }
             let response = tokio::select! {
                 biased;
                 response = response => response.ok(),

@@ -18,6 +18,7 @@ mod store;
 mod tests;
 mod transaction;
 mod undo;
+mod unrecorded;
 
 use bytes::Bytes;
 use dynamomini_collections as collections;
@@ -44,6 +45,8 @@ pub(crate) use self::needs::{Guesser, Needs};
 use self::since_flush::SinceFlush;
 pub(crate) use self::store::Draft;
 pub(crate) use self::transaction::TransactionState;
+use self::unrecorded::Unrecorded;
+pub(crate) use self::unrecorded::UnrecordedBundle;
 use crate::register::{Entries, Register};
 use crate::{limits, register};
 
@@ -57,6 +60,7 @@ pub(super) struct DraftState {
     pub(super) register: Register,
     cache: RecordCache,
     since_flush: SinceFlush,
+    pub(super) unrecorded: Unrecorded,
     /// Whether the node's count may still include data that a chosen batch has removed.
     pub(super) is_usage_stale: bool,
     pub(super) batch: BatchState,

@@ -42,6 +42,10 @@ const RETRANSMISSION_DELAY: Duration = Duration::from_secs(1);
 /// The delay that is added for a store that may be losing data or keeps returning errors, so that any other working owner
 /// is much faster.
 const UNRELIABLE_STORE_DELAY: Duration = Duration::from_secs(60);
+/// The round trip from which a node sends further bundles instead of waiting for the previous one.
+const LONG_ROUND_TRIP: Duration = Duration::from_millis(5);
+/// The time for which a measurement of that round trip is used. Each takes the locks of several connections.
+const ROUND_TRIP_LIFETIME: Duration = Duration::from_millis(100);
 
 /// The way of a bundle to the sequencer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,6 +80,8 @@ pub(super) struct Elector {
     changed: Notify,
     /// The time until which the sequencer's silence is put down to a long batch.
     busy_until: Mutex<Option<Instant>>,
+    /// The latest result of [`Self::long_round_trip`], with its time.
+    round_trip: Mutex<Option<(Instant, Option<Duration>)>>,
     /// The latest poll. The lock is held during a poll, so that all waiting bundles share it.
     latest_poll: Arc<tokio::sync::Mutex<Option<Arc<PollResult>>>>,
 }
@@ -88,6 +94,7 @@ impl Elector {
             election: Mutex::default(),
             changed: Notify::new(),
             busy_until: Mutex::default(),
+            round_trip: Mutex::default(),
             latest_poll: Arc::default(),
         }
     }
@@ -145,6 +152,35 @@ impl Elector {
             _ if direct == LinkQuality::Down => None,
             _ => Some(Route { hop: term.sequencer, term }),
         }
+    }
+
+    /// Returns the round trip to the sequencer or to a majority of the owners, whichever is longer, if it is worth having
+    /// several bundles in flight. That is not so if the delay comes from busy processors or from a full link.
+    pub(super) fn long_round_trip(&self, now: Instant) -> Option<Duration> {
+        let mut latest = self.round_trip.lock();
+        if let Some((_, round_trip)) = latest.filter(|(measured, _)| now < *measured + ROUND_TRIP_LIFETIME) {
+            return round_trip;
+        }
+        let round_trip = self.measure_round_trip().filter(|round_trip| *round_trip >= LONG_ROUND_TRIP);
+        *latest = Some((now, round_trip));
+        round_trip
+    }
+
+    fn measure_round_trip(&self) -> Option<Duration> {
+        let coordinator = &self.coordinator;
+        let distance = |node: NodeId| {
+            let peer = coordinator.peer(node);
+            if node == coordinator.id || peer.has_queueing_delay() { Some(Duration::ZERO) } else { peer.rtt() }
+        };
+        let sequencer = self.sequencer()?;
+        let peer = coordinator.peer(sequencer);
+        if peer.has_slow_link() || peer.protocol().is_some_and(|protocol| protocol < 6) {
+            return None;
+        }
+        let owners = self.owners();
+        let mut distances: SmallVec<[Duration; 5]> = owners.iter().copied().filter_map(distance).collect();
+        distances.sort_unstable();
+        distances.get(owners.len() / 2).copied().max(distance(sequencer))
     }
 
     fn link_quality(&self, node: NodeId) -> LinkQuality {

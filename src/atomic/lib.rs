@@ -3,11 +3,11 @@
 //!
 //! A transaction takes this path:
 //!
-//! 1. `sessions` queues it on the node of its client, and `delivery` sends it to an owner as part of a bundle.
-//!    The `elector` finds that owner, by the rules of the `election`.
-//! 2. That owner's `sequencer` runs the waiting bundles as a `batch`. `execute` runs one transaction on the
-//!    `draft` and its `listing`s. Blocking commands stay among the `waiters`, where `renewal` and `parking`
-//!    keep them alive.
+//! 1. `sessions` queues it on the node of its client, the `outbox` puts it into a bundle, and `delivery` sends that to an
+//!    owner. The `elector` finds that owner, by the rules of the `election`.
+//! 2. That owner's `sequencer` runs the waiting bundles as a `batch`. A `session_record` keeps a bundle from running twice,
+//!    and `chain` keeps those of a connection in order. `execute` runs one transaction on the `draft` and its `listing`s.
+//!    Blocking commands stay among the `waiters`, where `renewal` and `parking` keep them alive.
 //! 3. The sequencer commits the batch's changes with a conditional write of the namespace's `register`, and responds.
 //!    Large changes take a detour through `staging`, and `deferral` lets other bundles pass meanwhile.
 //!    It then publishes the batch's `notifications`.
@@ -23,6 +23,7 @@
 mod backup;
 mod batch;
 mod before_images;
+mod chain;
 mod client_replies;
 mod completeness;
 mod deferral;
@@ -42,12 +43,14 @@ mod load;
 mod memory;
 mod native;
 mod notifications;
+mod outbox;
 mod parking;
 mod range;
 mod register;
 mod renewal;
 mod request;
 mod sequencer;
+mod session_record;
 mod sessions;
 mod space;
 mod staging;

@@ -160,17 +160,9 @@ impl Renewer {
         step: WaitStep,
         timeout: Duration,
     ) -> Option<BundleReply> {
-        let mut bundle = Bundle {
-            namespace: place.namespace.clone(),
-            session: id.session,
-            sequence: id.sequence,
-            is_repeated: false,
-            unused: 0,
-            wait: Some(Wait { node: self.delivery.coordinator.id, keys: Vec::new(), age_ms: 0, has_blocked: true }),
-            transactions: vec![(Transaction::Wait(step), 0)],
-            output_max: None,
-            term: None,
-        };
+        let transactions = vec![(Transaction::Wait(step), 0)];
+        let mut bundle = Bundle::new(place.namespace.clone(), id.session, id.sequence, transactions);
+        bundle.wait = Some(Wait { node: self.delivery.coordinator.id, keys: Vec::new(), age_ms: 0, has_blocked: true });
         let result = self.delivery.deliver(place, &mut bundle, Instant::now() + timeout + POLL_TIME).await;
         if let Err(error) = &result {
             let namespace = &place.namespace;

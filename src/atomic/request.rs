@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use dynamomini_coordinator::record_memory::RecordPermit;
-use dynamomini_wire::atomic::{Bundle, BundleReply, Outcome};
+use dynamomini_wire::atomic::{Bundle, BundleReply};
 use dynamomini_wire::error::ServeError;
-use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -52,12 +51,4 @@ impl Request {
         let margin_ms = if self.long_script == Some(index) { 0 } else { self.bundle.transactions[index].1 };
         self.deadline.saturating_duration_since(now) <= Duration::from_millis(margin_ms)
     }
-}
-
-/// The record of a session. It is written in the same batch as the changes of the session's latest bundle.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct SessionRecord {
-    pub(super) sequence: u64,
-    /// The outcomes of the bundle's transactions up to the last one that has changed a key.
-    pub(super) outcomes: Vec<Outcome>,
 }

@@ -51,6 +51,10 @@ const APPLY_BYTES: usize = 12 * 1024;
 const APPLY_DELAY: Duration = Duration::from_millis(50);
 /// A register above this size is rewritten once its changes are stored, because every read-only batch reads it.
 const IDLE_REGISTER_BYTES_MAX: usize = 16 * 1024;
+/// Unless another batch does that, it waits for this many times the duration of the latest batch, and at most for
+/// [`SHRINK_DELAY_MAX`]. A bundle that arrives during the rewrite would lose a round trip.
+const SHRINK_DELAY_BATCHES: u32 = 4;
+const SHRINK_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The size up to which a batch loads keys that only its later transactions need.
 const READ_AHEAD_BYTES: usize = 8 * 1024 * 1024;
 /// A batch is announced as long once it has loaded or changed this much, or has run transactions for this time.
@@ -168,6 +172,7 @@ impl Sequencer {
     pub(super) async fn run(mut self, mut inbox: mpsc::Receiver<Request>) {
         let env = self.coordinator.env.clone();
         let mut last_batch = Instant::now();
+        let mut shrink_at = Instant::now();
         let mut expiry_due = Instant::now();
         loop {
             let now = Instant::now();
@@ -193,9 +198,10 @@ impl Sequencer {
                 self.finish_applying_or_log().await;
             }
             self.apply_if_due(now);
-            if has_work || self.should_shrink() {
+            if has_work || self.should_shrink() && shrink_at <= now {
                 self.complete_batch(&inbox).await;
                 last_batch = Instant::now();
+                shrink_at = last_batch + SHRINK_DELAY_MAX.min(SHRINK_DELAY_BATCHES * (last_batch - now));
                 continue;
             }
 
@@ -211,6 +217,7 @@ impl Sequencer {
                 () = self.finish_applying_or_log(), if self.applying.is_some() => {}
                 Some(_) = transfer => {}
                 () = sleep(key_expires_in.unwrap_or(IDLE_TIMEOUT)), if key_expires_in.is_some() => {}
+                () = sleep_until(shrink_at), if self.should_shrink() => {}
                 // A request that is already in the inbox is still served. The next one starts a new sequencer.
                 () = env.stopped(), if !inbox.is_closed() => inbox.close(),
                 () = sleep_until(apply_at.unwrap_or(idle_at)) => if apply_at.is_none() { inbox.close() },

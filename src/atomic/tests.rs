@@ -7,7 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use dynamomini_coordinator::record_memory::RecordMemory;
 use dynamomini_model::types::{Namespace, NodeId};
-use dynamomini_wire::atomic::{Bundle, BundleReply, EndedWait, Entry, Output, Transaction, Wait, WaitStep};
+use dynamomini_wire::atomic::{
+    Bundle, BundleReply, Chain, EndedWait, Entry, Output, Predecessor, Transaction, Wait, WaitStep,
+};
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::command::{Effect, Inputs, Interpreter, LiveValue, TransactionInputs};
 use dynamomini_wire::error::ServeError;
@@ -188,17 +190,7 @@ pub(super) fn bundle(session: u64, commands: &[&str]) -> Bundle {
         let encoded = Blob::copy(command.as_bytes());
         transactions.push((Transaction::Commands { encoded, may_write: !command.starts_with('?') }, 0));
     }
-    Bundle {
-        namespace: Namespace::default(),
-        session,
-        sequence: 1,
-        is_repeated: false,
-        unused: 0,
-        wait: None,
-        transactions,
-        output_max: None,
-        term: None,
-    }
+    Bundle::new(Namespace::default(), session, 1, transactions)
 }
 
 pub(super) fn repeated(bundle: Bundle) -> Bundle {
@@ -288,6 +280,61 @@ async fn repeated_bundle_gets_recorded_outcomes() {
     // The read after the last change is not recorded, so its sender sends it again.
     assert_eq!(fixture.send(repeated(bundle(1, &["+k", "?k"]))), counts(&[1]));
     assert_eq!(fixture.send(bundle(2, &["?k"])), counts(&[1]));
+}
+
+/// Returns a followable bundle that comes after these others.
+fn chained(session: u64, commands: &[&str], after: &[&Bundle]) -> Bundle {
+    let predecessor = |earlier: &&Bundle| Predecessor {
+        session: earlier.session,
+        sequence: earlier.sequence,
+        transactions: earlier.transactions.len(),
+    };
+    let chain = Chain { after: after.iter().map(predecessor).collect(), is_followable: true };
+    Bundle { chain, ..bundle(session, commands) }
+}
+
+#[tokio::test(start_paused = true)]
+async fn bundle_runs_only_after_all_of_its_predecessor() {
+    let mut fixture = Fixture::new();
+    let first = chained(1, &["+k", "?k"], &[]);
+    let second = chained(2, &["+k"], &[&first]);
+    assert_eq!(fixture.send(second.clone()), counts(&[]));
+    assert_eq!(fixture.send(first.clone()), counts(&[1, 1]));
+    assert_eq!(fixture.send(second), counts(&[2]));
+    assert_eq!(fixture.send(repeated(first)), counts(&[1, 1]));
+
+    let partial = Bundle { output_max: Some(usize::MAX), ..chained(3, &["+k", "+bulk"], &[]) };
+    fixture.send(partial.clone()).unwrap();
+    assert_eq!(fixture.send(chained(4, &["+k"], &[&partial])), counts(&[]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_are_recorded_only_before_a_successor_writes() {
+    let mut fixture = Fixture::new();
+    let first = chained(1, &["?k"], &[]);
+    let second = chained(2, &["?k"], &[&first]);
+    let third = chained(3, &["+k"], &[&second]);
+    drop([&first, &second].map(|bundle| fixture.push(bundle.clone())));
+    fixture.run();
+    assert!(!fixture.environment.draft.lock().is_changed());
+    fixture.commit();
+    // The next sequencer does not know the outcomes.
+    assert_eq!(fixture.send(third.clone()), counts(&[]));
+
+    drop([&first, &second].map(|bundle| fixture.push(bundle.clone())));
+    assert_eq!(fixture.send(third), counts(&[1]));
+    assert_eq!(fixture.send(repeated(first)), counts(&[0]));
+    assert_eq!(fixture.send(repeated(second)), counts(&[0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeated_reads_void_the_outcomes_of_their_successors() {
+    let mut fixture = Fixture::new();
+    let first = chained(1, &["?k"], &[]);
+    let second = chained(2, &["?k"], &[&first]);
+    let third = chained(3, &["+k"], &[&second]);
+    drop([first.clone(), second, bundle(4, &["+k"]), repeated(first)].map(|bundle| fixture.push(bundle)));
+    assert_eq!(fixture.send(third), counts(&[]));
 }
 
 #[tokio::test(start_paused = true)]

@@ -58,6 +58,8 @@ branches! {
     ProposalAsDelta,
     /// An owner failed to vote on such a delta, and was sent the whole proposal.
     DeltaReplaced,
+    /// An owner got a delta before the proposal on which it was built.
+    DeltaOvertookBase,
     /// The owners' request history showed that a write had already been applied.
     DuplicateInHistory,
     /// An owner failed to complete a request that was forwarded to it.
@@ -155,8 +157,16 @@ branches! {
     AtomicBundleRelayed,
     /// The node of a waiter responded only after the sequencer had asked other owners to probe it.
     AtomicWaiterProbedIndirectly,
-    /// The other clients of a node passed a slow bundle in another session.
+    /// A node sent a bundle while its previous one was in flight.
     AtomicBundlePassed,
+    /// A bundle followed an unanswered bundle of the same connection.
+    AtomicBundleChained,
+    /// The transactions of a bundle were queued again, because its predecessor had not run completely.
+    AtomicChainBroken,
+    /// A bundle of reads was repeated, because its predecessor had been.
+    AtomicReadsRepeated,
+    /// The outcomes of a bundle that had changed nothing were recorded before its successor wrote.
+    AtomicPredecessorRecorded,
     /// A large transaction was left out of a bundle that other clients were waiting for.
     AtomicOutputWithheld,
     /// A transaction with a large reply waited until earlier replies had been delivered.

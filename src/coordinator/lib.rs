@@ -15,7 +15,6 @@
 //! backups, and `direct_get` for clients that coordinate a read themselves. Scans and the `peer_read` before a write
 //! wait for their quorums in `gather`. Scans, backups and watches `settle` the proposals that may not be chosen.
 
-mod acknowledged;
 mod call;
 pub mod changes;
 pub mod consensus;
@@ -23,6 +22,7 @@ mod coordinator;
 pub mod count;
 pub mod dedup;
 mod delete_expired;
+mod delta_bases;
 mod demand;
 pub mod direct_get;
 mod driver;

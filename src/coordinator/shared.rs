@@ -24,7 +24,7 @@ use smallvec::SmallVec;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use crate::acknowledged::Acknowledged;
+use crate::delta_bases::DeltaBases;
 use crate::hedge::ReadHedge;
 use crate::limits;
 use crate::publisher::Publisher;
@@ -69,7 +69,7 @@ pub struct Shared {
     pub reply_memory: Arc<RecordMemory>,
     pub(crate) transit: Arc<Transit>,
     pub(crate) transfers: TransferLocks,
-    pub(crate) acknowledged: Acknowledged,
+    pub(crate) delta_bases: DeltaBases,
     /// Limits the work that continues in the background after a response.
     pub background: Arc<Semaphore>,
     /// Runs commands. The Redis listener provides it.
@@ -103,7 +103,7 @@ impl Shared {
             reply_memory: RecordMemory::new(base.replica.headroom.clone(), READ_COPIES),
             transit: Arc::default(),
             transfers: TransferLocks::default(),
-            acknowledged: Acknowledged::default(),
+            delta_bases: DeltaBases::default(),
             background: Arc::new(Semaphore::new(limits::BACKGROUND_MAX)),
             interpreter: OnceLock::new(),
             publisher: OnceLock::new(),

@@ -139,6 +139,8 @@ pub struct Replica {
     usage: Arc<UsageTable>,
     reserve: Arc<Reserve>,
     fence_count: Arc<AtomicU64>,
+    /// Notified after each vote on the proposals of another node.
+    voted: Arc<tokio::sync::Notify>,
     /// The free memory of the whole node.
     pub headroom: Arc<Headroom>,
 }
@@ -231,6 +233,7 @@ impl Replica {
             usage,
             reserve,
             fence_count: Arc::default(),
+            voted: Arc::default(),
             headroom,
         }
     }

@@ -7,6 +7,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use dynamomini_common::coverage;
+use dynamomini_common::coverage::Branch;
 use dynamomini_common::env::millis;
 use dynamomini_common::knobs::Knob;
 use dynamomini_model::record;
@@ -16,7 +18,7 @@ use dynamomini_storage::{StorageKey, StoredValue};
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::consensus::{Accept, Fenced, Prepare, Prepared, Promise, Unprepared, Vote};
 use dynamomini_wire::error::ServeError;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use crate::acceptor::{Acceptor, Ticket, TreeSet};
 use crate::locator::key_ref;
@@ -156,7 +158,7 @@ impl Replica {
     pub async fn accept_all(
         &self,
         accepts: Vec<(TraceId, Accept)>,
-        transit: Duration,
+        mut transit: Duration,
         deadline: Instant,
     ) -> Result<Vec<Result<Vote, ServeError>>, ServeError> {
         if accepts.len() > limits::PROPOSALS_PER_MESSAGE_MAX {
@@ -174,7 +176,11 @@ impl Replica {
             let mut encoded = accept.record.0;
             let mut decoded = record::decode(self.locator.hash(), &storage_key.key, &encoded);
             if decoded.is_err() && record::is_header_only(&encoded) {
-                match Box::pin(self.complete_header(&storage_key, &encoded, accept.delta, deadline)).await {
+                let started = Instant::now();
+                let delta = accept.delta.map(|delta| (delta, accept.base));
+                let completed = Box::pin(self.complete_header(&storage_key, &encoded, delta, deadline)).await;
+                transit += started.elapsed();
+                match completed {
                     Ok(complete) => {
                         decoded = record::decode_checked(&complete);
                         encoded = complete;
@@ -202,6 +208,7 @@ impl Replica {
         }
 
         let mut votes = self.vote(proposals).await;
+        self.voted.notify_waiters();
         for (index, failure) in failures {
             votes.insert(index.min(votes.len()), failure);
         }
@@ -214,17 +221,53 @@ impl Replica {
         &self,
         key: &StorageKey,
         header: &[u8],
-        delta: Option<Blob>,
+        delta: Option<(Blob, Ballot)>,
         deadline: Instant,
     ) -> Result<Bytes, ServeError> {
-        let own = self.fetch_stored(vec![key.clone()], Some(deadline)).await?.pop().and_then(|stored| stored.value);
-        let complete = own.and_then(|own| match delta {
-            Some(delta) => delta::decode(header, &delta, &own),
-            None => record::with_values_of(header, &own),
-        });
+        let complete = match delta {
+            Some((delta, base)) => {
+                self.wait_for_base(key, base, deadline).await?.and_then(|own| delta::decode(header, &delta, &own))
+            }
+            None => self.own_record(key, deadline).await?.and_then(|own| record::with_values_of(header, &own)),
+        };
         complete
             .filter(|complete| record::check(self.locator.hash(), &key.key, complete).is_ok())
             .ok_or_else(|| ServeError::Unavailable("this replica lacks the proposed value".into()))
+    }
+
+    /// Returns the record of a key once it has reached the ballot `base`, or when half of the time is up. A delta can
+    /// overtake the proposal on which it is built.
+    async fn wait_for_base(
+        &self,
+        key: &StorageKey,
+        base: Ballot,
+        deadline: Instant,
+    ) -> Result<Option<Bytes>, ServeError> {
+        let now = Instant::now();
+        let until = now + deadline.saturating_duration_since(now) / 2;
+        loop {
+            let mut voted = std::pin::pin!(self.voted.notified());
+            let ticket = self.acceptor.ticket(key);
+            let own = self.own_record(key, deadline).await?;
+            if own.as_ref().is_some_and(|own| record::ballot(own) >= base) {
+                return Ok(own);
+            }
+            coverage::reached(Branch::DeltaOvertookBase);
+            // Most votes concern other keys.
+            loop {
+                if timeout_at(until, &mut voted).await.is_err() {
+                    return Ok(own);
+                }
+                voted.set(self.voted.notified());
+                if self.acceptor.has_changed(key, ticket) {
+                    break;
+                }
+            }
+        }
+    }
+
+    async fn own_record(&self, key: &StorageKey, deadline: Instant) -> Result<Option<Bytes>, ServeError> {
+        Ok(self.fetch_stored(vec![key.clone()], Some(deadline)).await?.pop().and_then(|stored| stored.value))
     }
 
     /// Votes on up to [`limits::PROPOSALS_PER_MESSAGE_MAX`] proposals. Returns one vote per proposal, in order.

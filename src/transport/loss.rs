@@ -16,9 +16,9 @@ use crate::duplication::Allowances;
 
 /// The minimum time between two updates.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(125);
-/// The bytes that a connection may duplicate per update, which amounts to 512 KiB/s. A connection that sends more than
+/// The bytes that a connection may duplicate per update, which amounts to 1 MiB/s. A connection that sends more than
 /// that duplicates nothing.
-const ALLOWANCE: usize = 64 * 1024;
+const ALLOWANCE: usize = 128 * 1024;
 /// The time after which a packet counts half as much in the estimate.
 const HALF_LIFE: Duration = Duration::from_secs(10);
 /// The number of delivered packets that the estimate assumes in addition to the counted ones. They make the estimate

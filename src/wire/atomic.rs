@@ -43,9 +43,28 @@ pub struct Bundle {
     /// The term of the sequencer for which the bundle is meant. It is set for each attempt.
     #[serde(skip)]
     pub term: Option<Term>,
+    /// The order between this bundle and others that are in flight.
+    #[serde(skip)]
+    pub chain: Chain,
 }
 
 impl Bundle {
+    /// Creates a bundle that is independent of all others, and has not been sent.
+    pub fn new(namespace: Namespace, session: u64, sequence: u64, transactions: Vec<(Transaction, u64)>) -> Self {
+        Self {
+            namespace,
+            session,
+            sequence,
+            is_repeated: false,
+            unused: 0,
+            wait: None,
+            transactions,
+            output_max: None,
+            term: None,
+            chain: Chain::default(),
+        }
+    }
+
     /// Returns the last part of the time until the deadline, in which a transaction may finish but none may start.
     pub fn overtime(&self) -> Duration {
         Duration::from_millis(self.transactions.iter().map(|(_, margin_ms)| *margin_ms).min().unwrap_or(0))
@@ -65,6 +84,26 @@ impl Bundle {
     pub fn may_write(&self) -> bool {
         self.is_repeated || self.transactions.iter().any(|(transaction, _)| transaction.may_write())
     }
+}
+
+/// The links that keep the transactions of a connection in order while several of its bundles are in flight.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Chain {
+    /// The bundles that must have run completely before this one. Otherwise, none of its transactions runs.
+    pub after: Vec<Predecessor>,
+    /// Whether a later bundle may name this one as a predecessor.
+    pub is_followable: bool,
+}
+
+/// A bundle with earlier transactions of the same connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Predecessor {
+    /// The session of the bundle.
+    pub session: u64,
+    /// The number of the bundle in its session.
+    pub sequence: u64,
+    /// The number of its transactions.
+    pub transactions: usize,
 }
 
 /// The state of a blocking command.

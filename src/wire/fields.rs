@@ -65,6 +65,7 @@ const NAMED: u16 = 71;
 const PAGES_WITH_VALUES: u16 = 80;
 const CHANGES_NO_WAIT: u16 = 90;
 const CHANGES_BACKLOG: u16 = 91;
+const BUNDLE_CHAIN: u16 = 92;
 
 /// An optional field with a value other than its default.
 #[derive(Debug, Serialize, Deserialize)]
@@ -187,6 +188,7 @@ impl Message for Traced {
             }
             Request::Bundle(bundle) => {
                 fields.field(BUNDLE_OUTPUT_MAX, 0, &mut bundle.output_max)?;
+                fields.field(BUNDLE_CHAIN, 0, &mut bundle.chain)?;
                 fields.field(BUNDLE_TERM, 0, &mut bundle.term)
             }
             Request::Changes(changes) => fields.field(CHANGES_NO_WAIT, 0, &mut changes.no_wait),

@@ -15,6 +15,7 @@ mod layouts;
 #[path = "../support/linearizability/mod.rs"]
 mod linearizability;
 mod listeners;
+mod multiplexed;
 mod network;
 mod provider;
 mod replicas;
@@ -28,6 +29,7 @@ mod world;
 mod absence;
 mod anti_entropy;
 mod atomic;
+mod atomic_latency;
 mod atomic_reads;
 mod atomic_restore;
 mod atomic_traffic;

@@ -11,6 +11,7 @@ mod layouts;
 #[path = "../support/linearizability/mod.rs"]
 mod linearizability;
 mod listeners;
+mod multiplexed;
 mod network;
 mod provider;
 mod replicas;

@@ -92,6 +92,12 @@ impl Connection {
         matches!(self.0.fill_buf().now_or_never(), Some(Ok([])))
     }
 
+    /// Waits until a reply begins to arrive, or the connection ends. Cancel-safe.
+    pub(crate) async fn readable(&mut self) {
+        // The next call of `receive` reports an error.
+        drop(self.0.fill_buf().await);
+    }
+
     /// Reads one reply. Not cancel-safe.
     ///
     /// # Panics

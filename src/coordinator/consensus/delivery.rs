@@ -79,6 +79,12 @@ impl Delivery {
             Preparation::Skipped { base_record } => {
                 delivery.omission = base_record.and_then(|base_record| send_deltas(round, accept, &base_record, step));
                 delivery.send_whole(round, accept, &[], step);
+                // A distant owner that has lost a packet votes after the next proposal has left. If it got the whole
+                // value each time, it would never catch up.
+                let is_distant = |node: &NodeId| round.is_from_leader && !step.shared.peer(*node).accepts_batches();
+                for node in round.voters().iter().filter(is_distant) {
+                    step.shared.delta_bases.insert(node, &round.key, proposed.ballot);
+                }
             }
             // Most owners have the values of the base, so large ones are left out.
             Preparation::Repeated { base, .. }
@@ -181,11 +187,14 @@ impl Delivery {
         count: &mut impl FnMut(NodeId, Result<Vote, PeerError>),
     ) {
         let shared = step.shared;
+        if round.is_from_leader && !matches!(vote, Ok(Vote::Accepted)) {
+            shared.delta_bases.remove(node, &round.key);
+        }
         match (&vote, &mut self.omission) {
             (Ok(Vote::Accepted), _) if node != shared.id => {
                 shared.replica.last_seen_writes().record_acknowledged(node, round.key.clone(), self.ballot.dot());
                 if round.is_from_leader {
-                    shared.acknowledged.insert(node, &round.key, self.ballot);
+                    shared.delta_bases.insert(node, &round.key, self.ballot);
                 }
             }
             // The owner probably lacks the values, so its vote is still outstanding.
@@ -207,13 +216,13 @@ impl Delivery {
     }
 }
 
-/// Sends a leader's proposal as a delta to the owners that have acknowledged its base. Returns `None` if it has sent
+/// Sends a leader's proposal as a delta to the owners that probably have its base. Returns `None` if it has sent
 /// nothing.
 fn send_deltas(round: &Round, accept: &Accept, base_record: &[u8], step: &mut Step<'_>) -> Option<Box<Omission>> {
     if !round.is_from_leader || accept.record.len() < Knob::RegisterSize.size(limits::DELTA_RECORD_BYTES_MIN) {
         return None;
     }
-    let has_base = |node: &NodeId| step.shared.acknowledged.is_latest(*node, &round.key, accept.base);
+    let has_base = |node: &NodeId| step.shared.delta_bases.is_latest(*node, &round.key, accept.base);
     let receivers: Vec<NodeId> = round.voters().iter().filter(has_base).collect();
     if receivers.is_empty() {
         return None;

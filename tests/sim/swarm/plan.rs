@@ -80,6 +80,8 @@ pub(super) enum Feature {
     Renames,
     /// Pipelined writes take effect in order, and a client relies on that.
     OrderedWrites,
+    /// Clients send commands to an atomic namespace without waiting for the replies.
+    Multiplexing,
     /// The cluster is founded with `redis-db0` as its Redis mapping, which every node must keep.
     SeparateRedis,
     LargeValues,
@@ -150,7 +152,7 @@ pub(super) enum Feature {
 }
 
 /// Every feature, with the percentage of seeds that select it. Features that need much simulated time are rarer.
-const FEATURES: [(Feature, u32); 70] = [
+const FEATURES: [(Feature, u32); 71] = [
     (Feature::MoreNodes, 40),
     (Feature::Sites, 25),
     (Feature::LossyNetwork, 40),
@@ -188,6 +190,7 @@ const FEATURES: [(Feature, u32); 70] = [
     (Feature::Namespaces, 15),
     (Feature::Renames, 15),
     (Feature::OrderedWrites, 25),
+    (Feature::Multiplexing, 25),
     (Feature::SeparateRedis, 50),
     (Feature::LargeValues, 20),
     (Feature::AtomicValues, 50),
@@ -255,6 +258,7 @@ pub(super) const VALUES: &str = "values";
 pub(super) const COLLECTIONS: &str = "collections";
 pub(super) const LEDGER: &str = "ledger";
 pub(super) const QUEUE: &str = "queue";
+pub(super) const MULTIPLEXED: &str = "multiplexed";
 pub(super) const STREAMS: &str = "streams";
 pub(super) const ANNOUNCED: &str = "announced";
 pub(super) const RESTORED: &str = "restored";
@@ -490,6 +494,7 @@ impl Plan {
             (self.has(Feature::Lifetimes) && self.has(Feature::AtomicLifetimes)).then(|| namespace(LIFETIMES)),
             (self.has(Feature::Leases) && self.has(Feature::AtomicLeases)).then(|| namespace(LEASES)),
             self.has(Feature::Queue).then(|| namespace(QUEUE)),
+            self.has(Feature::Multiplexing).then(|| namespace(MULTIPLEXED)),
             self.has(Feature::Announcements).then(|| namespace(ANNOUNCED)),
             self.has(Feature::Restores).then(|| namespace(RESTORED)),
             self.has(Feature::Databases).then(|| namespace(DATABASE)),
@@ -555,6 +560,7 @@ impl Plan {
             (Some(Feature::Leases), LEASES, at_level(Consistency::Quorum)),
             (Some(Feature::Lifetimes), LIFETIMES, at_level(Consistency::Quorum)),
             (Some(Feature::Queue), QUEUE, at_level(Consistency::Quorum)),
+            (Some(Feature::Multiplexing), MULTIPLEXED, at_level(Consistency::Quorum)),
             (Some(Feature::Streams), STREAMS, at_level(Consistency::Quorum)),
             (Some(Feature::Announcements), ANNOUNCED, at_level(Consistency::Quorum)),
             (Some(Feature::Restores), RESTORED, at_level(Consistency::Quorum)),

@@ -105,6 +105,7 @@ impl Summary {
                 Branch::KeyEvicted,
                 Branch::AtomicBatchRepeated,
                 Branch::AtomicBundleRepeated,
+                Branch::AtomicBundleChained,
             ] {
                 assert!(self.branches.contains_key(&branch), "no seed reached {branch:?}");
             }

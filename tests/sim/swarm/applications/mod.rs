@@ -17,6 +17,7 @@ mod ledger;
 mod lifetimes;
 mod locks;
 pub(super) mod logins;
+mod multiplexing;
 mod namespaces;
 mod pipelines;
 mod pubsub;
@@ -79,7 +80,7 @@ pub(super) struct RoundResult {
 
 /// Returns the selected applications that only check their own results.
 pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client, journal: &Journal) -> Vec<Box<dyn Application>> {
-    let applications: [(Feature, Box<dyn Application>); 22] = [
+    let applications: [(Feature, Box<dyn Application>); 23] = [
         (Feature::Bystanders, Box::new(bystanders::Bystanders::new(plan, cluster, journal))),
         (Feature::Collections, Box::new(collections::Collections::new(plan, cluster, client))),
         (Feature::Carts, Box::new(carts::Carts::new(plan, cluster, client))),
@@ -91,6 +92,7 @@ pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client, journal: &
         (Feature::Namespaces, Box::new(namespaces::Namespaces::new(client))),
         (Feature::Renames, Box::new(renames::Renames::new(plan, cluster))),
         (Feature::OrderedWrites, Box::new(pipelines::Pipelines::new(plan, cluster))),
+        (Feature::Multiplexing, Box::new(multiplexing::Multiplexing::new(plan, cluster))),
         (Feature::LargeValues, Box::new(large_values::LargeValues::new(plan, cluster, client))),
         (Feature::Quotas, Box::new(quotas::Quotas::new(plan, client, journal))),
         (Feature::Ranges, Box::new(ranges::Ranges::new(plan, client, journal))),

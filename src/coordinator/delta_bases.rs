@@ -1,4 +1,4 @@
-//! The latest proposal of a leader that each other owner has acknowledged.
+//! The latest proposal of a leader that each other owner has, or is about to get.
 
 use std::collections::BTreeMap;
 
@@ -13,9 +13,9 @@ const ENTRIES_MAX: usize = 4096;
 /// Shows which owners have the base of a proposal, so that a delta is enough for them. The table is only a hint: an owner
 /// that turns out to lack the base gets the whole proposal.
 #[derive(Default)]
-pub(crate) struct Acknowledged(Mutex<BTreeMap<(NodeId, StorageKey), Ballot>>);
+pub(crate) struct DeltaBases(Mutex<BTreeMap<(NodeId, StorageKey), Ballot>>);
 
-impl Acknowledged {
+impl DeltaBases {
     pub(crate) fn insert(&self, owner: NodeId, key: &StorageKey, ballot: Ballot) {
         let mut ballots = self.0.lock();
         if let Some(latest) = ballots.get_mut(&(owner, key.clone())) {
@@ -26,6 +26,10 @@ impl Acknowledged {
             ballots.clear();
         }
         ballots.insert((owner, key.detached()), ballot);
+    }
+
+    pub(crate) fn remove(&self, owner: NodeId, key: &StorageKey) {
+        self.0.lock().remove(&(owner, key.clone()));
     }
 
     pub(crate) fn is_latest(&self, owner: NodeId, key: &StorageKey, ballot: Ballot) -> bool {
