@@ -1,256 +1,223 @@
-//! Estimates how much a path can deliver, and how much of its loss is random.
+//! A model of how many bytes a path carries at once, which neither random loss nor jitter can shrink for long.
 //!
-//! A slow link, a short queue and a policer all drop what exceeds their capacity, so their losses stop when the sender
-//! slows down. A radio link loses the same share at any rate. One measurement tells the two apart:
+//! The model divides the traffic into samples. The *useful share* of a sample is the part of the window that was neither
+//! waiting in a queue nor lost in excess of the path's random loss. The window grows after each sample that was wholly
+//! useful. It falls only if the loss or the delay persists through several samples, as congestion does and a burst
+//! does not, and then only to about its useful share.
 //!
-//! 1. If a sender that fills the path loses clearly more than the path's random loss, it *drains* the path: it caps
-//!    its window below the number of bytes that the path has just delivered per round trip.
-//! 2. The path can carry that rate, so whatever is still lost is the new estimate of the random loss.
-//! 3. If that estimate explains the original losses, the cap is removed. Otherwise the cap rises until the path overflows
-//!    again. While the path has a queue, it rises no faster than the window of a TCP flow that may share that queue.
+//! A policer or a short queue shows only as loss, but unlike that of a radio link, this loss stops when the sender slows
+//! down. Before it believes a loss, the model therefore *drains* the path: for one sample, it sends less than the path has
+//! just delivered, and takes what is still lost as the random loss.
 //!
-//! Setting the window from the delivery rate follows Westwood+, and draining to measure follows BBR. No loss rate lowers
-//! the window by itself, so throughput degrades gradually as loss rises.
+//! Lowering the window to what the path delivers follows Westwood+, and draining to measure follows BBR.
 
 use std::time::{Duration, Instant};
 
-/// The number of acknowledged packets in a complete sample, which also lasts for at least one round trip.
-const SAMPLE_PACKETS: u32 = 64;
-/// The share of the delivered bytes to which the window is capped while the path is drained.
-const DRAIN_GAIN: f64 = 0.75;
-/// The share of the delivered bytes to which the cap returns after a drain, on a path without a queue.
-const RESUME_GAIN: f64 = 0.92;
-/// The share of bytes that a path without a queue may lose in addition to the random loss. It covers the error of the
-/// estimate.
-const LOSS_TOLERANCE: f64 = 0.01;
-/// The number of standard deviations by which a sample must exceed the expected loss to count as an overflow.
-const SIGNIFICANCE: f64 = 3.0;
-/// The number of separate losses from which a path without a queue may have overflowed. A burst of random losses is
-/// revealed by one or two acknowledgements, however long it is.
-const LOSS_EVENTS_MIN: u32 = 3;
-/// A higher loss is tested with a drain even if the window is not full. At a policer, the retransmissions of a sender of
-/// small requests cause ever more losses while the window keeps ahead of them.
-const UNTESTED_LOSS_MAX: f64 = 0.45;
-/// A sample is discarded if no packet is acknowledged for this many round trips, because it would understate the rate.
-const PAUSE_ROUNDS: u32 = 3;
-/// A sample ends early if it clearly exceeds the random loss by this share.
-const HEAVY_LOSS: f64 = 0.05;
-/// The weight of a sample in the moving average of the random loss.
-const SAMPLE_WEIGHT: f64 = 0.25;
-/// Without a queue, the cap rises by this share after the first sample, by twice that after the second, and so on.
-const RISE_STEP: f64 = 1.0 / 64.0;
-/// With a queue, the cap rises by this many packets per round trip. Together with [`DRAIN_GAIN`], that gives about the
-/// rate of TCP Reno (RFC 9438, section 4.3). While the queue is long, the cap falls by as much, as in TCP Vegas.
-const QUEUED_STEP_PACKETS: f64 = 0.4;
-/// The number of packets by which pacing and delayed acknowledgements can keep the delivered bytes below the window.
-const UNUSED_PACKETS: f64 = 5.0;
+use smallvec::SmallVec;
 
-/// The state of the path at an acknowledgement.
+use crate::delay::QueueDelay;
+use crate::sample::{SAMPLE_WEIGHT, Sample, Sampler};
+
+/// The number of consecutive samples in which loss or delay must persist to lower the window.
+const HISTORY: usize = 3;
+/// The lowest share by which the window grows per sample.
+const GAIN_MIN: f64 = 1.0 / 64.0;
+/// The highest gain, which is that of a new path. It doubles the window, like the slow start of TCP.
+const GAIN_MAX: f64 = 1.0;
+/// The lowest gain after a change of the route.
+const GAIN_NEW_ROUTE: f64 = 1.0 / 8.0;
+/// The factor by which the gain rises after each useful sample, so that the window soon finds new capacity.
+const GAIN_RISE: f64 = 1.25;
+/// The window grows despite a waste of this share of the gain. A fast start thus need not stop for a little random loss.
+const TOLERANCE: f64 = 1.0 / 8.0;
+/// The smallest growth per sample, in bytes.
+const STEP_MIN: f64 = 300.0;
+/// The window grows to at most this multiple of the bytes in flight. The excess lets a large request leave quickly,
+/// because quinn paces packets at one window per round trip.
+const HEADROOM: f64 = 4.0;
+/// The share of the delivered bytes that is sent while the path is drained.
+const DRAIN_SHARE: f64 = 0.85;
+/// The share of the useful window that remains when a queue persists, so that the queue empties.
+const QUEUE_SHARE: f64 = 0.9;
+/// The share of the window that remains after an ECN mark, as in Cubic.
+const MARK_SHARE: f64 = 0.7;
+/// The highest loss that can count as random, so that the sender never sends more than twice what arrives.
+const RANDOM_LOSS_MAX: f64 = 0.5;
+/// A queue is long if the path itself accounts for less than this share of the round trip.
+const LONG_QUEUE_SHARE: f64 = 0.8;
+
+/// The windows that the model takes as given, in bytes.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct PathState {
-    /// The smoothed round-trip time.
-    pub(super) rtt: Duration,
-    pub(super) mtu: u16,
-    /// Whether the sender uses its whole window.
-    pub(super) is_window_full: bool,
-    pub(super) has_queue: bool,
-    /// Whether the queue is almost as long as it has recently been at most.
-    pub(super) is_queue_long: bool,
+pub(crate) struct Windows {
+    /// The congestion window in effect, which may exceed the model's.
+    pub(crate) current: f64,
+    pub(crate) min: f64,
+    /// The window that a path gets without having to fill a smaller one.
+    pub(crate) ample: f64,
 }
 
-/// The estimated capacity of one path.
+/// The part of a sample that the history keeps.
+#[derive(Debug, Clone, Copy)]
+struct Outcome {
+    loss: f64,
+    rtt: Duration,
+    delivery_rate: f64,
+}
+
+/// The model of one path.
 #[derive(Debug, Clone)]
-pub(super) struct Capacity {
-    /// The maximum bytes in flight. It is infinite unless the path has overflowed.
-    ceiling: f64,
-    /// The share of bytes that the path loses at any rate.
+pub(crate) struct Capacity {
+    window: f64,
+    /// The window that replaces `window` while the path is drained.
+    drain_window: Option<f64>,
+    gain: f64,
+    /// The share of bytes that the path may lose at any rate.
     random_loss: f64,
-    phase: Phase,
-    sample: Sample,
-}
-
-#[derive(Debug, Clone, Copy)]
-enum Phase {
-    /// The ceiling rises with each sample. `samples` counts the consecutive ones without a queue.
-    Rising { samples: u32 },
-    /// The random loss is being measured on the packets that were sent after `since`. The path has delivered
-    /// `window` during the overflow.
-    Draining { since: Instant, overflow: Sample, window: f64 },
-}
-
-/// The outcomes of consecutive packets.
-#[derive(Debug, Clone, Copy, Default)]
-struct Sample {
-    acked_packets: u32,
-    acked_bytes: u64,
-    lost_bytes: u64,
-    /// The number of acknowledgements or timeouts that have revealed losses.
-    loss_events: u32,
-    /// The duration in round trips.
-    rounds: f64,
-    /// The values of `acked_bytes` and `rounds` at the first loss. Until then, a policer may have let a burst pass.
-    at_first_loss: (u64, f64),
-    last_ack: Option<Instant>,
-    /// The acknowledged packets at which the window was full, at which the path had a queue, and at which that was long.
-    full_packets: u32,
-    queued_packets: u32,
-    long_queued_packets: u32,
-}
-
-impl Sample {
-    fn add_ack(&mut self, now: Instant, bytes: u64, path: PathState) {
-        let gap = now.saturating_duration_since(self.last_ack.replace(now).unwrap_or(now));
-        self.rounds += gap.div_duration_f64(path.rtt.max(Duration::from_micros(1)));
-        self.acked_packets += 1;
-        self.acked_bytes += bytes;
-        self.full_packets += u32::from(path.is_window_full);
-        self.queued_packets += u32::from(path.has_queue);
-        self.long_queued_packets += u32::from(path.is_queue_long);
-    }
-
-    fn add_loss(&mut self, bytes: u64) {
-        if self.lost_bytes == 0 {
-            self.at_first_loss = (self.acked_bytes, self.rounds);
-        }
-        self.lost_bytes += bytes;
-        self.loss_events += 1;
-    }
-
-    fn has_queue(&self) -> bool {
-        2 * self.queued_packets > self.acked_packets
-    }
-
-    /// Checks whether the sender may have caused the losses.
-    fn is_filled(&self, ceiling: f64) -> bool {
-        let is_mostly_full = 2 * self.full_packets > self.acked_packets;
-        is_mostly_full || self.has_queue() || 2.0 * self.delivered() > ceiling || self.loss() > UNTESTED_LOSS_MAX
-    }
-
-    fn loss(&self) -> f64 {
-        self.lost_bytes as f64 / (self.acked_bytes + self.lost_bytes).max(1) as f64
-    }
-
-    /// Returns the bytes that the path has delivered per round trip since the first loss.
-    fn delivered(&self) -> f64 {
-        let (bytes, rounds) = self.at_first_loss;
-        (self.acked_bytes - bytes) as f64 / (self.rounds - rounds)
-    }
-
-    /// Checks whether more was lost than `random_loss` can explain.
-    fn is_overflow(&self, random_loss: f64, mtu: u16) -> bool {
-        if !self.has_queue() && self.loss_events < LOSS_EVENTS_MIN {
-            return false;
-        }
-        let packets = (self.acked_bytes + self.lost_bytes) as f64 / f64::from(mtu);
-        let lost = self.lost_bytes as f64 / f64::from(mtu);
-        let tolerance = if self.has_queue() { 0.0 } else { LOSS_TOLERANCE };
-        let expected = packets * (random_loss + tolerance);
-        lost > expected + SIGNIFICANCE * expected.sqrt()
-    }
+    /// A rate that leaves the path room, going by what it has delivered before the last drain. In bytes per second.
+    safe_rate: f64,
+    delay: QueueDelay,
+    sampler: Sampler,
+    history: SmallVec<[Outcome; HISTORY]>,
 }
 
 impl Capacity {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new(now: Instant, window: f64) -> Self {
         Self {
-            ceiling: f64::INFINITY,
+            window,
+            drain_window: None,
+            gain: GAIN_MAX,
             random_loss: 0.0,
-            phase: Phase::Rising { samples: 0 },
-            sample: Sample::default(),
+            safe_rate: 0.0,
+            delay: QueueDelay::new(),
+            sampler: Sampler::new(now),
+            history: SmallVec::new(),
         }
     }
 
-    /// Returns the maximum bytes in flight, or `u64::MAX` if the path has no known limit.
-    #[expect(clippy::cast_possible_truncation, reason = "the conversion saturates")]
-    pub(super) fn ceiling(&self) -> u64 {
-        self.ceiling as u64
+    /// Returns the number of bytes that may be in flight.
+    pub(crate) fn window(&self) -> f64 {
+        self.drain_window.unwrap_or(self.window)
     }
 
-    /// Records an acknowledged packet that was sent at `sent`.
-    pub(super) fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, path: PathState) {
-        // A sample ends between two acknowledgements, so that it includes the losses that its last one has revealed.
-        if self.sample.last_ack != Some(now) && self.is_sample_complete(path.mtu) {
-            let next = Sample { last_ack: self.sample.last_ack, ..Sample::default() };
-            let sample = std::mem::replace(&mut self.sample, next);
-            self.on_sample(now, sample, path.mtu);
-        }
-        if self.sample.last_ack.is_some_and(|last| now.saturating_duration_since(last) > PAUSE_ROUNDS * path.rtt) {
-            self.sample = Sample::default();
-        }
-        if self.is_sampled(sent) {
-            self.sample.add_ack(now, bytes, path);
-        }
+    /// Raises the window to at least `window`.
+    pub(crate) fn raise(&mut self, window: f64) {
+        self.window = self.window.max(window);
     }
 
-    fn is_sample_complete(&self, mtu: u16) -> bool {
-        let sample = &self.sample;
-        let (_, rounds_before_loss) = sample.at_first_loss;
-        if sample.rounds - rounds_before_loss < 1.0 {
-            return false;
-        }
-        // On a slow link, a full sample would prolong a heavy overflow for many round trips.
-        let is_rising = matches!(self.phase, Phase::Rising { .. });
-        sample.acked_packets >= SAMPLE_PACKETS
-            || is_rising && sample.is_filled(self.ceiling) && sample.is_overflow(self.random_loss + HEAVY_LOSS, mtu)
+    /// Checks whether all recent samples have waited in a long queue.
+    pub(crate) fn has_long_queue(&self) -> bool {
+        self.persists(|outcome| self.delay.unqueued_share(outcome.rtt) < LONG_QUEUE_SHARE)
     }
 
-    fn on_sample(&mut self, now: Instant, sample: Sample, mtu: u16) {
-        match self.phase {
-            Phase::Rising { .. } if sample.is_filled(self.ceiling) && sample.is_overflow(self.random_loss, mtu) => {
-                let slack = UNUSED_PACKETS * f64::from(mtu);
-                let window = (sample.delivered() + slack).min(self.ceiling * (1.0 - sample.loss()));
-                self.ceiling = window * DRAIN_GAIN;
-                self.phase = Phase::Draining { since: now, overflow: sample, window };
-                self.sample = Sample::default();
+    /// Returns the typical duration of a burst of losses, which is zero if losses are independent.
+    pub(crate) fn burst(&self) -> Duration {
+        self.sampler.burst()
+    }
+
+    /// Records an acknowledged packet. `is_limited` tells whether the sender has more to send than the window allows.
+    pub(crate) fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, is_limited: bool, windows: Windows) {
+        if let Some(sample) = self.sampler.take_complete(now) {
+            if let Some(rate) = self.delay.add(&sample) {
+                // What looked like a queue was a longer route, which needs a larger window for the same rate.
+                self.raise(rate * sample.min_rtt.as_secs_f64() / (1.0 - sample.loss()));
+                self.gain = self.gain.max(GAIN_NEW_ROUTE);
             }
-            Phase::Rising { samples } => {
-                // A sender that fills the path may be causing its losses, so they must not raise the estimate.
-                if !sample.is_filled(self.ceiling) || sample.loss() < self.random_loss {
-                    self.random_loss += (sample.loss() - self.random_loss) * SAMPLE_WEIGHT;
-                }
-                if sample.has_queue() {
-                    // A full queue can keep dropping only the packets of a flow that is not paced.
-                    let step = QUEUED_STEP_PACKETS * f64::from(mtu) * sample.rounds;
-                    let is_long = 2 * sample.long_queued_packets > sample.acked_packets;
-                    self.ceiling = if is_long { (self.ceiling - step).max(step) } else { self.ceiling + step };
-                    self.phase = Phase::Rising { samples: 0 };
-                } else {
-                    let samples = samples.saturating_add(1);
-                    self.ceiling *= 1.0 + f64::from(samples) * RISE_STEP;
-                    self.phase = Phase::Rising { samples };
-                }
-            }
-            Phase::Draining { overflow, window, .. } => {
-                self.random_loss = sample.loss();
-                debug_assert!(self.random_loss < 1.0, "a complete sample has acknowledged packets");
-                // A queue keeps the path busy while the window is low. Without one, a low window wastes capacity.
-                let gain = if overflow.has_queue() { DRAIN_GAIN } else { RESUME_GAIN };
-                self.ceiling = if overflow.is_overflow(self.random_loss, mtu) {
-                    gain * window / (1.0 - self.random_loss)
-                } else {
-                    f64::INFINITY
-                };
-                self.phase = Phase::Rising { samples: 0 };
+            if self.drain_window.is_some() {
+                self.finish_drain(now, &sample, windows);
+            } else {
+                self.on_sample(now, &sample, windows);
             }
         }
+        self.sampler.on_ack(now, sent, bytes, is_limited);
     }
 
     /// Records lost bytes, the last of which were sent at `sent`.
-    pub(super) fn on_loss(&mut self, sent: Instant, bytes: u64) {
-        // The first acknowledgement of a drain also reveals the last losses of the overflow.
-        if self.is_sampled(sent) && self.sample.rounds > 0.0 {
-            self.sample.add_loss(bytes);
+    pub(crate) fn on_loss(&mut self, sent: Instant, bytes: u64) {
+        self.sampler.on_loss(sent, bytes);
+    }
+
+    /// Records an ECN mark. A mark is never random, so the window falls at once, but only once per round trip.
+    pub(crate) fn on_mark(&mut self, now: Instant, sent: Instant, windows: Windows) {
+        if self.sampler.covers(sent) {
+            self.window = (self.window() * MARK_SHARE).max(windows.min);
+            self.drain_window = None;
+            self.gain = GAIN_MIN;
+            self.history.clear();
+            self.sampler.restart(now);
         }
     }
 
-    /// Discards the current sample. The losses of an outage say nothing about the capacity.
-    pub(super) fn on_outage(&mut self) {
-        self.sample = Sample::default();
+    fn on_sample(&mut self, now: Instant, sample: &Sample, windows: Windows) {
+        let outcome = Outcome { loss: sample.loss(), rtt: sample.min_rtt, delivery_rate: sample.delivery_rate() };
+        if self.history.len() == HISTORY {
+            self.history.remove(0);
+        }
+        self.history.push(outcome);
+        let unqueued_share = self.delay.unqueued_share(outcome.rtt);
+        let tolerance = self.gain * TOLERANCE;
+
+        // A drain is too short to meet every burst, so other samples that leave the path room also reveal random loss.
+        let has_room = !sample.is_limited || sample.sending_rate() < self.safe_rate;
+        if has_room && unqueued_share >= 1.0 {
+            self.random_loss += (outcome.loss.min(RANDOM_LOSS_MAX) - self.random_loss).max(0.0) * SAMPLE_WEIGHT;
+        }
+
+        // A sender that needs less than the window proves nothing about it. Its window never falls, and returns to the
+        // ample one if the path was slow.
+        if self.useful_share(outcome) >= 1.0 - tolerance {
+            let needed = if sample.is_limited { HEADROOM * sample.delivered() } else { 0.0 };
+            let grown = self.window + (self.window * self.gain).max(STEP_MIN);
+            // Reno may have found more capacity, and would itself keep half of it after a loss.
+            self.raise(grown.max(windows.current / 2.0).min(needed.max(windows.ample)));
+            self.gain = (self.gain * GAIN_RISE).min(GAIN_MAX);
+        } else if sample.is_limited && self.persists(|outcome| outcome.loss > self.random_loss + tolerance) {
+            self.drain_window = Some((sample.delivered() * unqueued_share * DRAIN_SHARE).max(windows.min));
+            self.sampler.restart(now);
+        } else if unqueued_share < 1.0 {
+            self.gain = (self.gain / 2.0).max(GAIN_MIN);
+            let best_share = self.highest(|outcome| self.delay.unqueued_share(outcome.rtt));
+            let lowered = (windows.current * best_share * QUEUE_SHARE).max(windows.min);
+            if sample.is_limited && self.history.len() == HISTORY && best_share < 1.0 && lowered < self.window {
+                self.window = lowered;
+                self.sampler.restart(now);
+            }
+        }
     }
 
-    fn is_sampled(&self, sent: Instant) -> bool {
-        match self.phase {
-            Phase::Rising { .. } => true,
-            Phase::Draining { since, .. } => sent >= since,
+    fn finish_drain(&mut self, now: Instant, sample: &Sample, windows: Windows) {
+        // So short a measurement is inexact. Erring towards a higher random loss keeps the window from collapsing.
+        let measured = (sample.loss() + sample.loss_deviation()).min(RANDOM_LOSS_MAX);
+        // The losses may still be congestion if Reno has kept the window higher, or if a queue remains.
+        let is_drained =
+            windows.current * DRAIN_SHARE <= self.window() && self.delay.unqueued_share(sample.min_rtt) >= 1.0;
+        if measured < self.random_loss {
+            self.random_loss = self.random_loss.midpoint(measured);
+        } else if is_drained {
+            self.random_loss = measured;
         }
+
+        // If the random loss explains the history, the shares are one and the window is restored. The more was wasted, the
+        // further the window falls below the capacity, and the more slowly it returns.
+        let best_share = self.highest(|outcome| self.useful_share(*outcome));
+        let share = self.history.iter().map(|outcome| self.useful_share(*outcome)).sum::<f64>() / HISTORY as f64;
+        self.safe_rate = self.highest(|outcome| outcome.delivery_rate) * DRAIN_SHARE;
+        self.window = (self.window * best_share * share).max(windows.min);
+        self.gain = (self.gain / 2.0 * share.powi(8)).max(GAIN_MIN);
+        self.drain_window = None;
+        self.history.clear();
+        self.sampler.restart(now);
+    }
+
+    fn useful_share(&self, outcome: Outcome) -> f64 {
+        let delivered_share = ((1.0 - outcome.loss) / (1.0 - self.random_loss)).min(1.0);
+        delivered_share * self.delay.unqueued_share(outcome.rtt)
+    }
+
+    fn highest(&self, value: impl Fn(&Outcome) -> f64) -> f64 {
+        self.history.iter().map(value).fold(0.0, f64::max)
+    }
+
+    fn persists(&self, condition: impl Fn(&Outcome) -> bool) -> bool {
+        self.history.len() == HISTORY && self.history.iter().all(condition)
     }
 }

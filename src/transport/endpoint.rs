@@ -158,7 +158,12 @@ impl Endpoint {
         let counters = Arc::new(NetCounters::default());
         let allowances = Arc::new(Allowances::default());
         let inner = open(socket, &*runtime)?;
-        let socket = Arc::new(DuplicatingSocket { inner, allowances: allowances.clone(), counters: counters.clone() });
+        let socket = Arc::new(DuplicatingSocket {
+            inner,
+            allowances: allowances.clone(),
+            counters: counters.clone(),
+            runtime: runtime.clone(),
+        });
         let endpoint = quinn::Endpoint::new_with_abstract_socket(quic.endpoint.clone(), None, socket, runtime)
             .map_err(|source| BindError::Socket { address: "given socket".to_owned(), source })?;
 
@@ -380,10 +385,12 @@ impl Endpoint {
     /// # Errors
     /// Fails if the socket cannot be used, in which case the old one remains in use.
     pub fn rebind(&self, socket: UdpSocket) -> io::Result<()> {
+        let runtime = Arc::new(EnvRuntime(self.0.env.clone()));
         self.0.quic.rebind_abstract(Arc::new(DuplicatingSocket {
-            inner: EnvRuntime(self.0.env.clone()).wrap_udp_socket(socket)?,
+            inner: runtime.wrap_udp_socket(socket)?,
             allowances: self.0.authenticator.allowances.clone(),
             counters: self.0.counters.clone(),
+            runtime,
         }))
     }
 

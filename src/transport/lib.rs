@@ -55,6 +55,7 @@ mod compression;
 mod congestion;
 #[doc(hidden)]
 pub mod crl;
+mod delay;
 mod duplex;
 mod duplication;
 mod established;
@@ -68,6 +69,7 @@ pub mod pem;
 mod pending;
 mod record_key;
 mod reply;
+mod sample;
 mod transit;
 
 #[doc(hidden)]

@@ -11,8 +11,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::congestion;
-use crate::duplication::Allowances;
+use crate::congestion::PathState;
+use crate::duplication::{Allowance, Allowances};
 
 /// The minimum time between two updates.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(125);
@@ -33,6 +33,10 @@ const QUIET_PERIOD: Duration = Duration::from_secs(10);
 const DUPLICATION_PERIOD: Duration = Duration::from_secs(60);
 /// The time without duplicates after a sign of congestion.
 const CONGESTION_PAUSE: Duration = Duration::from_secs(1);
+/// The number of typical bursts of loss by which a duplicate follows its original. Few bursts last that long.
+const SPACING_BURSTS: u32 = 2;
+/// The spacing is at most this fraction of the round trip, because a later duplicate gains little over a retransmission.
+const SPACING_RTT_DIVISOR: u32 = 3;
 
 /// The measurements of the path from this process to a peer.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -98,7 +102,87 @@ enum Duplication {
     },
 }
 
-/// The loss estimate of one connection.
+/// The loss estimate of one connection, and its decision to duplicate.
+#[derive(Debug)]
+pub(crate) struct LossEstimate {
+    updated: Instant,
+    /// The totals of the connection at the last update.
+    totals: quinn::PathStats,
+    sent_bytes: u64,
+    counts: Counts,
+    last_loss: Option<Instant>,
+    duplication: Duplication,
+}
+
+impl LossEstimate {
+    pub(crate) fn new(now: Instant) -> Self {
+        Self {
+            updated: now,
+            totals: quinn::PathStats::default(),
+            sent_bytes: 0,
+            counts: Counts::default(),
+            last_loss: None,
+            duplication: Duplication::Off { ignore_losses_until: now },
+        }
+    }
+
+    pub(crate) fn is_due(&self, now: Instant) -> bool {
+        now >= self.updated + UPDATE_INTERVAL
+    }
+
+    /// Adds the packets since the last update, of which `duplicated` were sent twice at once. Returns the allowance until
+    /// the next update, if packets are to be duplicated.
+    pub(crate) fn update(
+        &mut self,
+        now: Instant,
+        stats: &quinn::ConnectionStats,
+        duplicated: u64,
+        path: impl FnOnce() -> PathState,
+    ) -> Option<Allowance> {
+        let elapsed = now.saturating_duration_since(self.updated);
+        let new = Counts {
+            sent: stats.path.sent_packets.saturating_sub(self.totals.sent_packets) as f64,
+            duplicated: duplicated as f64,
+            lost: stats.path.lost_packets.saturating_sub(self.totals.lost_packets) as f64,
+            loss_events: stats.path.congestion_events.saturating_sub(self.totals.congestion_events) as f64,
+        };
+        let sent_bytes = stats.udp_tx.bytes.saturating_sub(self.sent_bytes);
+        self.counts.add(elapsed, new);
+        if new.lost > 0.0 {
+            self.last_loss = Some(now);
+        }
+        self.updated = now;
+        self.totals = stats.path;
+        self.sent_bytes = stats.udp_tx.bytes;
+
+        if let Duplication::Off { ignore_losses_until } = self.duplication {
+            // A single loss event can be an accident, or the end of an outage.
+            let is_lossy = self.counts.loss_events > 1.0 && self.counts.loss_at_least() >= DUPLICATION_LOSS_MIN;
+            if new.lost == 0.0 || now < ignore_losses_until || !is_lossy {
+                return None;
+            }
+        }
+
+        let path = path();
+        let is_light = sent_bytes as f64 <= ALLOWANCE as f64 * elapsed.div_duration_f64(UPDATE_INTERVAL);
+        let has_room = is_light && path.is_far && !path.is_congested;
+        let is_quiet = self.last_loss.is_none_or(|noticed| now >= noticed + QUIET_PERIOD);
+        self.duplication = match self.duplication {
+            Duplication::On { .. } if !has_room => Duplication::Off { ignore_losses_until: now + CONGESTION_PAUSE },
+            // The losses of the duplicated packets are reported for about another round trip.
+            Duplication::On { until } if now >= until || is_quiet => {
+                Duplication::Off { ignore_losses_until: now + 2 * stats.path.rtt }
+            }
+            Duplication::Off { .. } if has_room => Duplication::On { until: now + DUPLICATION_PERIOD },
+            unchanged => unchanged,
+        };
+
+        let spacing = path.burst.saturating_mul(SPACING_BURSTS).min(stats.path.rtt / SPACING_RTT_DIVISOR);
+        matches!(self.duplication, Duplication::On { .. }).then(|| Allowance::new(ALLOWANCE, spacing))
+    }
+}
+
+/// Keeps the loss estimate and the allowance of one connection up to date.
 #[derive(Debug)]
 pub(crate) struct LossMonitor {
     allowances: Arc<Allowances>,
@@ -107,30 +191,14 @@ pub(crate) struct LossMonitor {
 
 #[derive(Debug)]
 struct State {
-    updated: Instant,
-    /// The totals of the connection at the last update.
-    path: quinn::PathStats,
-    sent_bytes: u64,
-    counts: Counts,
-    last_loss: Option<Instant>,
-    duplication: Duplication,
+    estimate: LossEstimate,
     /// The destination that holds this connection's allowance.
     allowed: Option<SocketAddr>,
 }
 
 impl LossMonitor {
     pub(crate) fn new(allowances: Arc<Allowances>) -> Self {
-        let now = Instant::now();
-        let state = State {
-            updated: now,
-            path: quinn::PathStats::default(),
-            sent_bytes: 0,
-            counts: Counts::default(),
-            last_loss: None,
-            duplication: Duplication::Off { ignore_losses_until: now },
-            allowed: None,
-        };
-        Self { allowances, state: Mutex::new(state) }
+        Self { allowances, state: Mutex::new(State { estimate: LossEstimate::new(Instant::now()), allowed: None }) }
     }
 
     /// Updates the estimate and renews the allowance, unless that was done recently. Lanes call this before they write,
@@ -138,52 +206,16 @@ impl LossMonitor {
     pub(crate) fn update(&self, quic: &quinn::Connection) {
         let now = Instant::now();
         let mut state = self.state.lock();
-        let elapsed = now.saturating_duration_since(state.updated);
-        if elapsed < UPDATE_INTERVAL {
+        if !state.estimate.is_due(now) {
             return;
         }
 
-        let stats = quic.stats();
-        let duplicated = state.allowed.take().map_or(0, |destination| self.allowances.replace(destination, 0));
-        let new = Counts {
-            sent: stats.path.sent_packets.saturating_sub(state.path.sent_packets) as f64,
-            duplicated: duplicated as f64,
-            lost: stats.path.lost_packets.saturating_sub(state.path.lost_packets) as f64,
-            loss_events: stats.path.congestion_events.saturating_sub(state.path.congestion_events) as f64,
-        };
-        let sent_bytes = stats.udp_tx.bytes.saturating_sub(state.sent_bytes);
-        state.counts.add(elapsed, new);
-        if new.lost > 0.0 {
-            state.last_loss = Some(now);
-        }
-        state.updated = now;
-        state.path = stats.path;
-        state.sent_bytes = stats.udp_tx.bytes;
-
-        let is_light = sent_bytes as f64 <= ALLOWANCE as f64 * elapsed.div_duration_f64(UPDATE_INTERVAL);
-        let has_room = || is_light && congestion::is_far(quic) && !congestion::is_congested(quic);
-        let is_quiet = state.last_loss.is_none_or(|noticed| now >= noticed + QUIET_PERIOD);
-        state.duplication = match state.duplication {
-            Duplication::On { .. } if !has_room() => Duplication::Off { ignore_losses_until: now + CONGESTION_PAUSE },
-            // The losses of the duplicated packets are reported for about another round trip.
-            Duplication::On { until } if now >= until || is_quiet => {
-                Duplication::Off { ignore_losses_until: now + 2 * stats.path.rtt }
-            }
-            Duplication::Off { ignore_losses_until } if new.lost > 0.0 && now >= ignore_losses_until => {
-                // A single loss event can be an accident, or the end of an outage.
-                let is_lossy = state.counts.loss_events > 1.0 && state.counts.loss_at_least() >= DUPLICATION_LOSS_MIN;
-                if is_lossy && has_room() {
-                    Duplication::On { until: now + DUPLICATION_PERIOD }
-                } else {
-                    state.duplication
-                }
-            }
-            unchanged => unchanged,
-        };
-
-        if matches!(state.duplication, Duplication::On { .. }) {
+        let previous = state.allowed.take().and_then(|destination| self.allowances.revoke(destination));
+        let duplicated = previous.map_or(0, |allowance| allowance.paired_packets());
+        let path = || PathState::of(quic.congestion_state());
+        if let Some(allowance) = state.estimate.update(now, &quic.stats(), duplicated, path) {
             let destination = quic.remote_address();
-            self.allowances.replace(destination, ALLOWANCE);
+            self.allowances.grant(destination, allowance);
             state.allowed = Some(destination);
         }
     }
@@ -192,13 +224,13 @@ impl LossMonitor {
     pub(crate) fn report(&self, quic: &quinn::Connection) -> PathReport {
         self.update(quic);
         let path = quic.stats().path;
-        let state = self.state.lock();
+        let estimate = &self.state.lock().estimate;
         PathReport {
             rtt: path.rtt,
             window: path.cwnd,
-            loss: state.counts.loss(),
-            loss_events: state.counts.loss_events,
-            since_loss: state.last_loss.map(|noticed| noticed.elapsed()),
+            loss: estimate.counts.loss(),
+            loss_events: estimate.counts.loss_events,
+            since_loss: estimate.last_loss.map(|noticed| noticed.elapsed()),
         }
     }
 }
@@ -206,7 +238,7 @@ impl LossMonitor {
 impl Drop for LossMonitor {
     fn drop(&mut self) {
         if let Some(destination) = self.state.get_mut().allowed {
-            self.allowances.replace(destination, 0);
+            self.allowances.revoke(destination);
         }
     }
 }

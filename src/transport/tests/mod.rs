@@ -3,6 +3,7 @@
 mod credential;
 mod hostile;
 mod lifecycle;
+mod links;
 mod material;
 mod raw;
 mod release;
