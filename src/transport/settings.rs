@@ -37,9 +37,9 @@ pub struct TransportSettings {
     /// The round-trip time that is assumed before the first measurement. If the first packet of a connection is lost,
     /// it is retransmitted after three times this duration.
     pub initial_rtt: Duration,
-    /// Largest UDP payload that path MTU discovery tries, in bytes (1200 to 65,527). Large values greatly reduce CPU
-    /// usage on loopback and jumbo-frame networks, but each additional byte of this limit enlarges the receive buffer
-    /// by 2 KiB.
+    /// Largest UDP payload that path MTU discovery tries, in bytes (1200 to 65,527). It is announced in the handshake,
+    /// so it limits the peer too. Large values greatly reduce CPU usage on loopback and jumbo-frame networks, but each
+    /// additional byte of this limit enlarges the receive buffer by 2 KiB.
     pub mtu_upper_bound: u16,
     /// Number of packets that the peer may receive without acknowledging them immediately. The acknowledgement can
     /// then share a packet with the response. 0 keeps QUIC's default of acknowledging every second packet.
@@ -160,7 +160,7 @@ impl<'a> QuicSource<'a> {
         endpoint.cid_generator(move || Box::new(KeyedIdGenerator { key, rng: StdRng::from_seed(ids) }));
 
         endpoint
-            .max_udp_payload_size(self.settings.mtu_upper_bound.max(1472))
+            .max_udp_payload_size(self.settings.mtu_upper_bound)
             .map_err(|error| TlsError::Setup(format!("mtu_upper_bound: {error}")))?;
         Ok(endpoint)
     }

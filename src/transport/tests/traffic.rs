@@ -190,6 +190,19 @@ async fn large_batches_do_not_trigger_black_hole_detection() {
     assert!(stats.path.black_holes_detected == 0 && stats.path.current_mtu > 16_000, "{stats:?}");
 }
 
+#[tokio::test]
+async fn peer_obeys_the_lower_mtu_limit() {
+    let limited_to = |mtu_upper_bound| TransportSettings { mtu_upper_bound, ..TransportSettings::default() };
+    let server = endpoint_with(material(NODE), limited_to(1_300));
+    let client = endpoint_with(material(CLIENT), limited_to(8_952));
+    server.serve(Echo);
+    let connection = connect(&client, server.local_addr().unwrap()).await.unwrap();
+    until("the MTU is discovered", || connection.peer().stats().path.current_mtu >= 1_300).await;
+
+    assert_eq!(round_trip(&connection, &[7; 150_000]).await.unwrap().len(), 150_000);
+    assert_eq!(connection.peer().stats().path.current_mtu, 1_300);
+}
+
 /// A handler that has no memory for large requests.
 #[derive(Clone)]
 struct WithoutMemory;
