@@ -4,6 +4,7 @@
 //! 2. Halfway through the hedging delay, the driver records how many packets it has received from the node.
 //! 3. At the end of the delay, another node is tried in parallel: as a *failover* if the first node has sent nothing
 //!    since step 2, or as a *hedge* if it is alive but slower than usual. Budgets limit how often both happen.
+//!    Neither happens while a large reply is arriving. If two such replies arrive, the one that is behind is cancelled.
 //! 4. After a retryable error or a lost connection, the next node is tried. Once all nodes have been tried, a new round
 //!    starts after a backoff.
 //! 5. If a node reports that too many of the key's owners are down, and they do not respond to this client either, the
@@ -615,6 +616,11 @@ impl<'a> OperationDriver<'a> {
         let error = match failure {
             AttemptError::Permanent(error) => return Err(error.uncertain_if(self.failures.may_have_applied)),
             AttemptError::Link(error) => error,
+            AttemptError::Overtaken => {
+                self.failures.may_have_applied |= operation.on_missing_reply();
+                self.watch_remaining_attempts();
+                return Ok(());
+            }
         };
         if Instant::now() < self.call.deadline {
             self.routes().mark_suspect(&attempt.target);
@@ -670,6 +676,12 @@ impl<'a> OperationDriver<'a> {
         }
 
         let now_us = self.routes().now_us();
+        if let Some(reply) = self.race.arriving_reply() {
+            self.race.sample_packets(now_us);
+            self.wake_at = reply.stalls_at.min(self.call.deadline);
+            return Ok(());
+        }
+
         if let Timer::Sample(remaining) = self.next_timer {
             self.race.sample_packets(now_us);
             self.wake_at = (now + remaining).min(self.call.deadline);

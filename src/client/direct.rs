@@ -13,12 +13,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini_common::meter::micros;
+use dynamomini_transport::transfer::TransferTime;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::direct::{DirectGet, DirectRead};
 use dynamomini_wire::rpc::{Reply, Request, Traced};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use crate::batch::{BatchOperation, Gets};
 use crate::call::unexpected;
@@ -33,7 +34,8 @@ use crate::{Client, ClientError, Found};
 const DISTANT_US: u64 = 10_000;
 /// One read in this many takes the route that seems slower, to keep its measurement current.
 const PROBE_ONE_IN: u64 = 128;
-/// The number of round trips after which a direct read is abandoned. It allows for one retransmission.
+/// The number of round trips after which a direct read is abandoned, unless its value is arriving. It allows for one
+/// retransmission.
 const ROUND_TRIPS_MAX: u64 = 4;
 /// The value of an [`Overhead`] without samples.
 const UNKNOWN: u64 = u64::MAX;
@@ -180,19 +182,19 @@ impl Client {
         // Leave at least half of the time for a coordinated read.
         let (now, trace) = (Instant::now(), self.next_trace_id());
         let timeout = Duration::from_micros(ROUND_TRIPS_MAX * owners[needed - 1].0);
-        let deadline = now + timeout.min(deadline.saturating_duration_since(now) / 2);
+        let reply_deadline = now + timeout.min(deadline.saturating_duration_since(now) / 2);
 
         let ask = |(index, (_, owner)): (usize, (u64, Arc<Target>))| {
             let (namespace, key) = (self.namespace.clone(), Blob(key.clone()));
             let get = DirectGet { namespace, key, layout, strict: true, is_primary: index == 0 };
             self.routes().meter.attempts.increment();
             let request = Traced { trace, layout: None, request: Request::DirectGet(get) };
-            async move { (ask_owner(&owner, request, deadline).await, owner) }
+            async move { (ask_owner(&owner, request, reply_deadline, TransferTime::Excluded).await, owner) }
         };
         let mut responses: FuturesUnordered<_> = owners.into_iter().enumerate().map(ask).collect();
 
         let mut agreeing: Vec<(Arc<Target>, DirectRead)> = Vec::new();
-        while let Some(response) = responses.next().await {
+        while let Ok(Some(response)) = timeout_at(deadline, responses.next()).await {
             // The coordinated read that follows reports the cause of a failure, if it persists.
             let (Some(Reply::DirectRead(read)), owner) = response else { continue };
             if let Some((first, first_read)) = agreeing.first().filter(|(_, first)| first.digest != read.digest) {
@@ -216,8 +218,14 @@ impl Client {
 }
 
 /// Sends a request to one owner, without retries. Returns `None` if there is no reply.
-pub(super) async fn ask_owner(owner: &Target, request: Traced, deadline: Instant) -> Option<Reply> {
-    let response = owner.link.request_until(deadline, |frame| encode(&request, frame));
+pub(super) async fn ask_owner(
+    owner: &Target,
+    request: Traced,
+    deadline: Instant,
+    transfer_time: TransferTime,
+) -> Option<Reply> {
+    let connection = owner.link.connection(deadline).await.ok()?;
+    let response = connection.request_with(deadline, transfer_time, |frame| encode(&request, frame));
     Reply::decode(&response.await.ok()?).ok()
 }
 

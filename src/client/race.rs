@@ -2,12 +2,13 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use bytes::BytesMut;
 use dynamomini_common::env::millis;
 use dynamomini_transport::NetError;
+use dynamomini_transport::progress::{PartialReply, ReplyProgress};
 use dynamomini_wire::fields;
 use dynamomini_wire::rpc::{Reply, Traced};
 use futures_util::future::BoxFuture;
@@ -46,6 +47,8 @@ pub(crate) enum AttemptError {
     Permanent(ClientError),
     /// A network failure, after which another attempt may succeed.
     Link(NetError),
+    /// The attempt was cancelled while its reply was arriving, because more of another attempt's reply had arrived.
+    Overtaken,
 }
 
 /// One request to one node.
@@ -63,6 +66,7 @@ pub(crate) struct Attempt {
     /// The time of the last call to `Race::sample_packets`, and the number of packets received from the node by then.
     /// `is_silent` compares the current state with this sample.
     sample: (u64, Option<u64>),
+    progress: Arc<ReplyProgress>,
 }
 
 impl Attempt {
@@ -74,7 +78,16 @@ impl Attempt {
         number: Option<u8>,
         started_us: u64,
     ) -> Self {
-        Self { target, reason, sent, is_retry, number, started_us, sample: (started_us, None) }
+        Self {
+            target,
+            reason,
+            sent,
+            is_retry,
+            number,
+            started_us,
+            sample: (started_us, None),
+            progress: Arc::default(),
+        }
     }
 
     /// Returns whether the node has sent nothing since the last sample: no reply to any request, and not even a QUIC
@@ -133,6 +146,27 @@ impl Race {
         self.attempts().all(Attempt::is_silent)
     }
 
+    /// Returns the most complete of the large replies that are arriving.
+    pub(crate) fn arriving_reply(&self) -> Option<PartialReply> {
+        let replies = self.attempts().filter_map(|attempt| attempt.progress.get());
+        replies.filter(PartialReply::is_arriving).max_by_key(|reply| reply.bytes)
+    }
+
+    /// Cancels an attempt whose large reply is behind another one, so that the two do not share the client's link.
+    /// `waker` is woken when this must be checked again.
+    fn cancel_overtaken(&mut self, waker: &Waker) -> Option<Attempt> {
+        if self.attempts().count() < 2 {
+            return None;
+        }
+        for attempt in self.attempts() {
+            attempt.progress.wake_on_change(waker);
+        }
+        let leader = self.arriving_reply()?;
+        let is_behind = |attempt: &Attempt| attempt.progress.get().is_some_and(|reply| reply.bytes < leader.bytes);
+        let (attempt, _) = self.0.iter_mut().find_map(|slot| slot.take_if(|(attempt, _)| is_behind(attempt)))?;
+        Some(attempt)
+    }
+
     /// Starts an attempt. The caller must ensure that there is a free slot.
     pub(crate) fn start(
         &mut self,
@@ -146,7 +180,8 @@ impl Race {
             target: LOG_TARGET, "attempt", node = %attempt.target.label, reason = ?attempt.reason
         );
         let response =
-            Box::pin(send_attempt(attempt.target.clone(), deadline, request, ttls, called_at).instrument(span));
+            send_attempt(attempt.target.clone(), attempt.progress.clone(), deadline, request, ttls, called_at);
+        let response = Box::pin(response.instrument(span));
         if let Some(free) = self.0.iter_mut().find(|slot| slot.is_none()) {
             *free = Some((attempt, response));
         }
@@ -163,7 +198,10 @@ impl Race {
                     return Poll::Ready((attempt, response));
                 }
             }
-            Poll::Pending
+            match self.cancel_overtaken(cx.waker()) {
+                Some(attempt) => Poll::Ready((attempt, Err(AttemptError::Overtaken))),
+                None => Poll::Pending,
+            }
         })
         .await
     }
@@ -172,6 +210,7 @@ impl Race {
 /// Sends one request to one node and decodes the reply.
 async fn send_attempt(
     target: Arc<Target>,
+    progress: Arc<ReplyProgress>,
     deadline: Instant,
     mut request: Traced,
     ttls: Option<TtlAdjuster>,
@@ -200,7 +239,8 @@ async fn send_attempt(
         encode(&request, frame);
         frame.extend_from_slice(&trailer);
     };
-    match target.link.request_with_protocol(protocol, deadline, write_frame).await {
+    let connection = target.link.connection_with_protocol(protocol, deadline).await.map_err(AttemptError::Link)?;
+    match connection.request_with_progress(deadline, &progress, write_frame).await {
         Ok(bytes) => Reply::decode(&bytes).map_err(|error| {
             let message =
                 format!("failed to decode the reply from {}: {error}; upgrade the node or this client", target.label);

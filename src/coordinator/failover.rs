@@ -94,6 +94,8 @@ pub(crate) enum Action {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Watchdog {
     pub(crate) node: NodeId,
+    /// The time at which the request was sent.
+    pub(crate) started: Instant,
     is_local: bool,
     is_probing: bool,
     has_probed: bool,
@@ -110,6 +112,7 @@ impl Watchdog {
         let slow_at = Some(now + deadline.saturating_duration_since(now) / 2);
         Self {
             node,
+            started: now,
             is_local: node == local_node,
             is_probing: false,
             has_probed: false,

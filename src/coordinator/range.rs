@@ -168,11 +168,12 @@ impl<'a> RangeRead<'a> {
     }
 
     /// Collects responses until every partition has those of a quorum. A failed owner is replaced at once. If the owners
-    /// are slow, each unfinished partition is requested from one more.
+    /// are slow, each unfinished partition is requested from one more, unless a needed page is arriving.
     async fn gather(&self, with_register: bool) -> Result<Vec<Response>, ServeError> {
         let scan = &self.scan;
         let mut shares = self.shares()?;
-        let mut hedge_at = Some(Instant::now() + self.hedge_delay(&shares));
+        let started = Instant::now();
+        let mut hedge_at = Some(started + self.hedge_delay(&shares));
         let mut must_hedge = false;
         let mut in_flight = FuturesUnordered::new();
         let mut responses = Vec::new();
@@ -218,8 +219,9 @@ impl<'a> RangeRead<'a> {
                 None => in_flight.next().await,
             };
             let Some((node, indexes, response)) = next else {
-                hedge_at = None;
-                must_hedge = true;
+                let mut needed = shares.iter().filter(lacks_quorum).flat_map(|share| share.quorum.tally.waiting());
+                must_hedge = !needed.any(|node| scan.coordinator.peer(node).is_reply_arriving(started));
+                hedge_at = (!must_hedge).then(|| Instant::now() + scan.coordinator.timeouts.hedge);
                 continue;
             };
             for index in indexes {

@@ -305,6 +305,13 @@ impl Read {
             return GetStep::GiveUp;
         }
 
+        // A replica whose record is arriving is not slow, and a second copy would compete for this node's link.
+        let is_arriving = |(node, sent): &(NodeId, Instant)| step.shared.peer(*node).is_reply_arriving(*sent);
+        if self.sent.iter().filter(|(_, sent)| *sent >= self.started).any(is_arriving) {
+            step.set_timer(self.scope.deadline.min(step.now + max_delay));
+            return GetStep::Wait;
+        }
+
         let is_hedged = step.shared.read_hedge.try_hedge(self.hedge_delay);
         if is_hedged {
             self.hedge(self.accepts_digests(), step);

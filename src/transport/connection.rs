@@ -34,6 +34,7 @@ use crate::lane::{Lane, WriteFailed};
 use crate::nagle::Nagle;
 use crate::peer::Peer;
 use crate::pending::{Pending, ReplyOutcome, Ticket};
+use crate::progress::{PartialReply, ReplyProgress};
 use crate::transfer::{TransferDeadline, TransferTime};
 use crate::{bulk, compression, congestion, frame, limits, transit};
 
@@ -85,6 +86,8 @@ const CALIBRATIONS: usize = 5;
 /// The time allowed for reading large replies after the last lane has ended. These replies have already arrived on
 /// their own streams.
 const LARGE_REPLY_GRACE: Duration = Duration::from_millis(20);
+/// The time that may pass between a caller's decision to send a request and the registration of that request.
+const SEND_DELAY_MAX: Duration = Duration::from_millis(10);
 
 /// State shared by the connection's tasks.
 pub(crate) struct ConnectionShared {
@@ -95,8 +98,8 @@ pub(crate) struct ConnectionShared {
     bulk_window: Semaphore,
     /// The permits for transfers that continue after their deadline.
     extensions: Semaphore,
-    /// The number of bytes that have arrived of each incomplete large reply, by request ID.
-    partial_replies: Mutex<BTreeMap<u64, u64>>,
+    /// The incomplete large replies to requests on lanes, by request ID.
+    partial_replies: Mutex<BTreeMap<u64, PartialReply>>,
     /// The number of times that a part of a large reply has arrived.
     reply_parts: AtomicU64,
     /// Number of lanes whose reply stream the peer has not yet closed.
@@ -201,17 +204,40 @@ impl Connection {
     ///
     /// # Errors
     /// See [`Connection::request`].
-    pub async fn request_with(
+    pub fn request_with(
         &self,
         deadline: Instant,
         transfer_time: TransferTime,
+        encode: impl FnOnce(&mut BytesMut),
+    ) -> impl Future<Output = Result<Bytes, NetError>> {
+        self.send(deadline, transfer_time, None, encode)
+    }
+
+    /// Like [`Connection::request_until`], and reports the progress of a large reply.
+    ///
+    /// # Errors
+    /// See [`Connection::request`].
+    pub fn request_with_progress(
+        &self,
+        deadline: Instant,
+        progress: &Arc<ReplyProgress>,
+        encode: impl FnOnce(&mut BytesMut),
+    ) -> impl Future<Output = Result<Bytes, NetError>> {
+        self.send(deadline, TransferTime::Counted, Some(progress), encode)
+    }
+
+    async fn send(
+        &self,
+        deadline: Instant,
+        transfer_time: TransferTime,
+        progress: Option<&Arc<ReplyProgress>>,
         encode: impl FnOnce(&mut BytesMut),
     ) -> Result<Bytes, NetError> {
         let shared = &*self.0.shared;
         let timed_out = || shared.not_sent_error("timed out waiting for space in the send buffer");
         let lane = self.lane(deadline).await?;
 
-        let mut ticket = shared.pending.register()?;
+        let mut ticket = shared.pending.register(progress.cloned())?;
         shared.wakeup.notify();
         let id = ticket.id;
 
@@ -233,7 +259,7 @@ impl Connection {
                 // future.
                 let prefix = Bytes::from_static(&[frame::BULK]);
                 let priority = Priority::of(body.len());
-                return Box::pin(self.send_bulk(prefix, body, priority, deadline, transfer_time)).await;
+                return Box::pin(self.send_bulk(prefix, body, priority, deadline, transfer_time, progress)).await;
             }
             Placement::TooLarge(size) => return Err(NetError::TooLarge { size, max: limits::FRAME_MAX }),
         }
@@ -334,7 +360,7 @@ impl Connection {
                 compression::put_length(buffer, length);
             });
 
-            let reply = self.send_bulk(prefix, body, Priority::Low, deadline, transfer_time).await?;
+            let reply = self.send_bulk(prefix, body, Priority::Low, deadline, transfer_time, None).await?;
             compression::decompress(reply, is_compressed)
                 .map_err(|error| self.0.shared.unanswered_error(error.to_string()))
         })
@@ -348,6 +374,7 @@ impl Connection {
         priority: Priority,
         deadline: Instant,
         transfer_time: TransferTime,
+        progress: Option<&Arc<ReplyProgress>>,
     ) -> Result<Bytes, NetError> {
         let shared = &*self.0.shared;
         if let Some(error) = shared.pending.end_error() {
@@ -391,6 +418,9 @@ impl Connection {
         let received = AtomicU64::new(0);
         let read = reader.read_frame_with(|partial| {
             received.store(partial.len() as u64, Ordering::Relaxed);
+            if let Some(progress) = progress.filter(|_| !partial.is_empty()) {
+                progress.record(PartialReply::new(partial.len(), shared.peer.rtt()));
+            }
             shared.reply_parts.fetch_add(1, Ordering::Relaxed);
             true
         });
@@ -497,6 +527,14 @@ impl Connection {
     /// process is running, and that packets pass in both directions.
     pub(crate) fn activity(&self) -> u64 {
         congestion::acked_bytes(&self.0.shared.quic) + self.0.shared.reply_parts.load(Ordering::Relaxed)
+    }
+
+    /// Checks whether a large reply is arriving for a request that was sent on a lane at about this time. This serves
+    /// callers whose requests are sent in batches, and so cannot use [`Connection::request_with_progress`].
+    pub(crate) fn is_reply_arriving(&self, sent: Instant) -> bool {
+        let shared = &self.0.shared;
+        let is_match = |id: u64| shared.pending.age(id).abs_diff(sent.elapsed()) <= SEND_DELAY_MAX;
+        shared.partial_replies.lock().iter().any(|(id, reply)| reply.is_arriving() && is_match(*id))
     }
 
     /// Returns the reason why the connection no longer accepts requests, or `None` if it still does.
@@ -620,7 +658,7 @@ impl ConnectionShared {
         let received = || match transfer_time {
             TransferTime::Shared => self.received_bytes(),
             TransferTime::Counted | TransferTime::Excluded => {
-                self.partial_replies.lock().get(&id).copied().unwrap_or(0)
+                self.partial_replies.lock().get(&id).map_or(0, |reply| reply.bytes)
             }
         };
         let mut deadline = TransferDeadline::new(deadline, transfer_time, &self.extensions);
@@ -733,9 +771,10 @@ impl ConnectionShared {
         let record_progress = |partial: &[u8]| {
             partial_id = frame::peek_id(partial);
             let Some(id) = partial_id else { return true };
-            self.partial_replies.lock().insert(id, partial.len() as u64);
+            let reply = PartialReply::new(partial.len(), self.peer.rtt());
+            self.partial_replies.lock().insert(id, reply);
             self.reply_parts.fetch_add(1, Ordering::Relaxed);
-            self.pending.contains(id)
+            self.pending.report_progress(id, reply)
         };
         let reply = FrameReader::bulk(receive).read_frame_with(record_progress).await;
         if let Some(id) = partial_id {

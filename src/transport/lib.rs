@@ -86,6 +86,7 @@ mod runtime;
 pub mod link;
 #[doc(hidden)]
 pub mod pool;
+pub mod progress;
 
 pub use link::LinkSettings;
 pub use settings::TransportSettings;

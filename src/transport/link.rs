@@ -200,20 +200,6 @@ impl Link {
         self.connection(deadline).await?.request_until(deadline, encode).await
     }
 
-    /// Like [`Link::request_until`], for a request that needs at least the given protocol version. If the peer supports
-    /// only older versions, the request is not sent and fails with `Refused`.
-    ///
-    /// # Errors
-    /// See [`Link::request`].
-    pub async fn request_with_protocol(
-        &self,
-        protocol: u8,
-        deadline: Instant,
-        encode: impl FnOnce(&mut BytesMut),
-    ) -> Result<Bytes, NetError> {
-        self.connection_with_protocol(protocol, deadline).await?.request_until(deadline, encode).await
-    }
-
     /// Like [`Link::connection`], but fails with `Refused` if the peer supports only older protocol versions.
     pub async fn connection_with_protocol(&self, protocol: u8, deadline: Instant) -> Result<Connection, NetError> {
         let connection = self.connection(deadline).await?;
@@ -331,6 +317,11 @@ impl Link {
             Phase::Up(connection) => connection.activity(),
             _ => 0,
         }
+    }
+
+    /// Checks whether a large reply is arriving for a request that was sent at about this time.
+    pub fn is_reply_arriving(&self, sent: Instant) -> bool {
+        matches!(&*self.0.core.phase.lock(), Phase::Up(connection) if connection.is_reply_arriving(sent))
     }
 
     /// Returns the measurements of the path to the peer if the link is up.

@@ -74,7 +74,7 @@ mod tests {
     use crate::pending::Ticket;
 
     fn register(pending: &Pending, count: usize) -> Vec<Ticket<'_>> {
-        (0..count).map(|_| pending.register().unwrap()).collect()
+        (0..count).map(|_| pending.register(None).unwrap()).collect()
     }
 
     fn waits(lane: &Lane, pending: &Pending, has_queueing_delay: bool) -> bool {

@@ -3,6 +3,7 @@
 //! Dropping a request removes its entry. When the connection ends, all pending requests fail immediately.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +14,7 @@ use tokio::time::Instant;
 
 use crate::error::NetError;
 use crate::frame::Status;
+use crate::progress::{PartialReply, ReplyProgress};
 use crate::transit;
 
 /// A reply, or the error that prevented it.
@@ -25,11 +27,16 @@ struct PendingState {
     /// The time at which the connection's handshake started. The timestamps in request IDs are relative to this time.
     started: Instant,
     sequence: u32,
-    replies: BTreeMap<u64, oneshot::Sender<ReplyOutcome>>,
+    replies: BTreeMap<u64, Caller>,
     /// Error returned to new requests once the connection is draining or has ended.
     end_error: Option<NetError>,
     /// Whether pending requests may still get replies although `end_error` is set.
     draining: bool,
+}
+
+struct Caller {
+    reply: oneshot::Sender<ReplyOutcome>,
+    progress: Option<Arc<ReplyProgress>>,
 }
 
 /// An entry in [`Pending`], removed when the ticket is dropped.
@@ -51,7 +58,7 @@ impl Pending {
     }
 
     /// Allocates a request ID and registers it for a reply.
-    pub(crate) fn register(&self) -> Result<Ticket<'_>, NetError> {
+    pub(crate) fn register(&self, progress: Option<Arc<ReplyProgress>>) -> Result<Ticket<'_>, NetError> {
         let (sender, reply) = oneshot::channel();
         let mut state = self.lock();
         if let Some(error) = &state.end_error {
@@ -60,7 +67,7 @@ impl Pending {
 
         state.sequence = state.sequence.wrapping_add(1);
         let id = transit::request_id(state.sequence, state.started);
-        state.replies.insert(id, sender);
+        state.replies.insert(id, Caller { reply: sender, progress });
         Ok(Ticket { pending: self, id, reply, answered: false })
     }
 
@@ -69,7 +76,7 @@ impl Pending {
         let mut matched: SmallVec<[_; 1]> = SmallVec::with_capacity(replies.len());
         let mut state = self.lock();
         for (id, status, body) in replies.drain(..) {
-            matched.push((state.replies.remove(&id), (status, body)));
+            matched.push((state.replies.remove(&id).map(|caller| caller.reply), (status, body)));
         }
         drop(state);
 
@@ -94,9 +101,9 @@ impl Pending {
         let abandoned = std::mem::take(&mut state.replies);
         drop(state);
 
-        for sender in abandoned.into_values() {
+        for caller in abandoned.into_values() {
             // Fails only if the request was cancelled in the meantime, which is harmless.
-            drop(sender.send(Err(reason.clone())));
+            drop(caller.reply.send(Err(reason.clone())));
         }
     }
 
@@ -114,9 +121,14 @@ impl Pending {
         self.lock().end_error.clone()
     }
 
-    /// Checks whether the caller of a request still waits for its reply.
-    pub(crate) fn contains(&self, id: u64) -> bool {
-        self.lock().replies.contains_key(&id)
+    /// Reports the progress of a reply to its caller. Returns whether the caller still waits for the reply.
+    pub(crate) fn report_progress(&self, id: u64, reply: PartialReply) -> bool {
+        let state = self.lock();
+        let Some(caller) = state.replies.get(&id) else { return false };
+        if let Some(progress) = &caller.progress {
+            progress.record(reply);
+        }
+        true
     }
 
     /// Checks whether at least `count` of the pending requests are younger than `age_max`.
@@ -162,7 +174,7 @@ mod tests {
     #[tokio::test]
     async fn replies_are_matched_in_any_order() {
         let pending = Pending::new(Instant::now());
-        let (mut first, mut second) = (pending.register().unwrap(), pending.register().unwrap());
+        let (mut first, mut second) = (pending.register(None).unwrap(), pending.register(None).unwrap());
         let reply = |id, text| (id, Status::Done, Bytes::from_static(text));
         let replies = &mut vec![reply(second.id, b"second"), reply(first.id, b"first"), reply(99, b"nobody's")];
         assert_eq!(pending.complete(replies), 1);
@@ -173,19 +185,19 @@ mod tests {
     #[tokio::test]
     async fn end_fails_pending_and_future_requests() {
         let pending = Pending::new(Instant::now());
-        let mut ticket = pending.register().unwrap();
+        let mut ticket = pending.register(None).unwrap();
         pending.end(NetError::unanswered("node a", "lost"));
         pending.end(NetError::Closed);
         assert_eq!(ticket.reply().await, Some(Err(NetError::unanswered("node a", "lost"))));
-        assert_eq!(pending.register().err(), Some(NetError::not_sent("node a", "lost")));
+        assert_eq!(pending.register(None).err(), Some(NetError::not_sent("node a", "lost")));
     }
 
     #[tokio::test]
     async fn drain_rejects_only_new_requests() {
         let pending = Pending::new(Instant::now());
-        let mut ticket = pending.register().unwrap();
+        let mut ticket = pending.register(None).unwrap();
         pending.drain(NetError::not_sent("node a", "shutting down"));
-        assert!(pending.register().is_err());
+        assert!(pending.register(None).is_err());
         pending.complete(&mut vec![(ticket.id, Status::Done, Bytes::new())]);
         assert!(ticket.reply().await.unwrap().is_ok());
     }
@@ -193,7 +205,7 @@ mod tests {
     #[test]
     fn dropped_request_is_removed() {
         let pending = Pending::new(Instant::now());
-        drop(pending.register().unwrap());
+        drop(pending.register(None).unwrap());
         assert_eq!(pending.len(), 0);
     }
 }

@@ -28,6 +28,7 @@ mod world;
 
 mod absence;
 mod anti_entropy;
+mod arriving_replies;
 mod atomic;
 mod atomic_latency;
 mod atomic_reads;

@@ -12,6 +12,7 @@ use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_model::types::NodeName;
 use dynamomini_model::version::{Dot, RequestId};
+use dynamomini_transport::transfer::TransferTime;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::direct::{DuplicatesReply, DuplicatesRequest};
 use dynamomini_wire::rpc::{Reply, Request, Traced};
@@ -46,7 +47,7 @@ impl Duplicates {
             let owner = client.routes().table()?.target_by_name(owner)?.clone();
             let request = DuplicatesRequest { namespace: client.namespace.clone(), key: Blob(key.clone()), requests };
             let request = Traced { trace: client.next_trace_id(), layout: None, request: Request::Duplicates(request) };
-            match ask_owner(&owner, request, Instant::now() + timeout).await? {
+            match ask_owner(&owner, request, Instant::now() + timeout, TransferTime::Counted).await? {
                 Reply::Duplicates(reply) => Some(reply),
                 _ => None,
             }

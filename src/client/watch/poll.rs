@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use dynamomini_model::types::NodeId;
 use dynamomini_placement::view::ClusterView;
 use dynamomini_transport::NetError;
+use dynamomini_transport::transfer::TransferTime;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::changes::{ChangesReply, ChangesRequest, Continuation, NodeCursor, RecordScan, WatchPosition};
 use dynamomini_wire::fields;
@@ -21,6 +22,7 @@ use crate::target::Target;
 use crate::{Client, ClientError, ErrorKind, limits};
 
 /// The timeout of a poll: the longest time for which a node holds it, and the time for the last reads and the response.
+/// A response that is arriving gets longer.
 pub(super) const POLL_TIMEOUT: Duration = limits::WATCH_MAX.saturating_add(Duration::from_secs(5));
 /// Timeout for fetching a node's cursor when a watch starts.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
@@ -90,10 +92,14 @@ impl Poller {
 
         let sent = Instant::now();
         let deadline = sent + if is_start { START_TIMEOUT } else { POLL_TIMEOUT };
-        let response = target.link.request_until(deadline, |frame| {
-            encode(&request, frame);
-            frame.extend_from_slice(&trailer);
-        });
+        let response = async {
+            let connection = target.link.connection(deadline).await?;
+            let write_frame = |frame: &mut BytesMut| {
+                encode(&request, frame);
+                frame.extend_from_slice(&trailer);
+            };
+            connection.request_with(deadline, TransferTime::Excluded, write_frame).await
+        };
         match decode(target, response.await) {
             Ok(Reply::Changes(reply)) => Ok(Response { reply: *reply, sent }),
             Ok(_) => Err(PollError::Permanent(unexpected())),

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use dynamomini_model::types::{Namespace, NodeId, TraceId};
 use dynamomini_transport::NetError;
 use dynamomini_transport::connection::Connection;
+use dynamomini_transport::transfer::TransferTime;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::changes::{
     Backlog, ChangesReply, Continuation, JournalChanges, NodeCursor, SharedPoll, WatchPosition,
@@ -222,9 +223,10 @@ impl GroupTask {
         let deadline = Instant::now() + POLL_TIMEOUT;
         let response = async {
             let connection = self.target.link.connection_with_protocol(request.request.protocol(), deadline).await?;
+            let response = connection.request_with(deadline, TransferTime::Excluded, |frame| encode(&request, frame));
             tokio::select! {
                 biased;
-                response = connection.request_until(deadline, |frame| encode(&request, frame)) => response,
+                response = response => response,
                 error = self.end_when_outdated(&connection, id, deadline) => Err(error),
             }
         };

@@ -286,6 +286,11 @@ impl PeerSnapshot {
         self.peer.as_ref().map_or(0, |peer| peer.link.activity())
     }
 
+    /// Checks whether the member's large reply is arriving for a request that was sent at about this time.
+    pub fn is_reply_arriving(&self, sent: Instant) -> bool {
+        self.peer.as_ref().is_some_and(|peer| peer.link.is_reply_arriving(sent))
+    }
+
     /// Returns the share of the packets that the path to the member has recently lost.
     pub fn loss(&self) -> f64 {
         self.peer.as_ref().and_then(|peer| peer.link.path()).map_or(0.0, |path| path.loss)

@@ -611,6 +611,7 @@ fn transfer_time(request: &Request) -> TransferTime {
         Request::FetchPage(_) | Request::FetchLivePage(LivePageRequest { with_deletes: true, .. }) => {
             TransferTime::Shared
         }
+        Request::FetchLivePage(_) | Request::FetchPages(_) | Request::FetchRange(_) => TransferTime::Excluded,
         _ if request.moves_records() => TransferTime::Excluded,
         _ => TransferTime::Counted,
     }
