@@ -4,6 +4,8 @@
 # The names of the kernel objects that this tool creates. They identify the objects even if the saved state is lost.
 root_handle=d1a0
 ifb_device=dmnetem0
+# The number of a class that several peers share. No node has this number.
+shared_number=ff
 nft_table=dynamomini_netem
 # Priorities of netem's ingress filters for cuts and for shaping, by address family.
 declare -A cut_pref=([4]=7401 [6]=7402)

@@ -52,17 +52,14 @@ any_saved() {
     return 1
 }
 
-# plan_tree DEVICE out|in: creates the whole qdisc tree on a device that has none.
-plan_tree() {
-    local device=$1 direction=$2 name number address match matches family spec
-    add tc qdisc add dev "$device" root handle "$root_handle:" htb
-    for name in ${peers_at[$device]}; do
-        number=${number_of[$name]}
-        leaf_spec "$direction" "$name"
-        add tc class add dev "$device" parent "$root_handle:" classid "$root_handle:$number" htb rate 10gbit quantum 60000
-        # Use a burst of 2000 bytes. A burst of 1600 would be rounded down to less than one full Ethernet frame.
-        add tc qdisc add dev "$device" parent "$root_handle:$number" handle "d2$number:" tbf rate 1gbit burst 2000 limit 10000000
-        add tc qdisc add dev "$device" parent "d2$number:1" handle "d3$number:" netem "$spec"
+# plan_class DEVICE out|in NUMBER SPEC PEER...: creates a class with a netem qdisc, and the filters for its peers.
+plan_class() {
+    local device=$1 direction=$2 number=$3 spec=$4 name address match matches family
+    add tc class add dev "$device" parent "$root_handle:" classid "$root_handle:$number" htb rate 10gbit quantum 60000
+    # Use a burst of 2000 bytes. A burst of 1600 would be rounded down to less than one full Ethernet frame.
+    add tc qdisc add dev "$device" parent "$root_handle:$number" handle "d2$number:" tbf rate 1gbit burst 2000 limit 10000000
+    add tc qdisc add dev "$device" parent "d2$number:1" handle "d3$number:" netem "$spec"
+    for name in "${@:5}"; do
         for address in ${addresses_at["$device $name"]}; do
             family_of "$address"
             peer_matches "$name" "$address" "$direction"
@@ -71,6 +68,69 @@ plan_tree() {
             done
         done
     done
+}
+
+# duplicates DEVICE out|in: succeeds if a link on the device should duplicate packets.
+duplicates() {
+    local name spec
+    for name in ${peers_at[$1]}; do
+        desired_spec "$2" "$name"
+        if [[ $spec == *duplicate* ]]; then return 0; fi
+    done
+    return 1
+}
+
+# can_duplicate_per_peer: succeeds if the kernel accepts a duplicating netem qdisc next to another netem qdisc. Kernels
+# with the fix for CVE-2025-38553 do not.
+can_duplicate_per_peer() {
+    unshare --net sh -ec 'tc qdisc add dev lo root handle 1: htb
+        tc class add dev lo parent 1: classid 1:1 htb rate 1gbit quantum 60000
+        tc class add dev lo parent 1: classid 1:2 htb rate 1gbit quantum 60000
+        tc qdisc add dev lo parent 1:1 netem duplicate 1%
+        tc qdisc add dev lo parent 1:2 netem duplicate 1%' 2>/dev/null
+}
+
+# plan_shared_class DEVICE out|in: sends all impaired links of a device through one netem qdisc. Fails if that would not
+# give each link its parameters.
+plan_shared_class() {
+    local device=$1 direction=$2 name spec shared='' peers=()
+    for name in ${peers_at[$device]}; do
+        desired_spec "$direction" "$name"
+        if [ -z "$spec" ]; then continue; fi
+        if [ -n "$shared" ] && [[ $spec != "$shared" || $spec == *rate* ]]; then
+            fail "this kernel allows 'duplicate' only in the sole netem qdisc of $device, so all impaired links there need the same parameters, without a rate. Nothing was changed"
+            return
+        fi
+        shared=$spec
+        peers+=("$name")
+    done
+    plan_class "$device" "$direction" "$shared_number" "$shared" "${peers[@]}"
+}
+
+# plan_tree DEVICE out|in: creates the whole qdisc tree on a device that has none.
+plan_tree() {
+    local device=$1 direction=$2 name spec
+    add tc qdisc add dev "$device" root handle "$root_handle:" htb
+    if duplicates "$device" "$direction" && ! can_duplicate_per_peer; then
+        plan_shared_class "$device" "$direction"
+        return
+    fi
+    for name in ${peers_at[$device]}; do
+        leaf_spec "$direction" "$name"
+        plan_class "$device" "$direction" "${number_of[$name]}" "$spec" "$name"
+    done
+}
+
+# needs_new_tree DEVICE out|in: succeeds if a link changes on a device that duplicates packets before or after the change.
+# The kernel may then reject a second netem qdisc, even one that replaces the first.
+needs_new_tree() {
+    local name spec before='' after=''
+    for name in ${peers_at[$1]}; do
+        desired_spec "$2" "$name"
+        before+="${saved["$2 $name"]-};"
+        after+="$spec;"
+    done
+    [[ $before != "$after" && $before$after == *duplicate* ]]
 }
 
 # plan_leaves DEVICE out|in: updates the changed links in an existing tree. Each link's netem qdisc (its leaf) is
@@ -98,7 +158,7 @@ plan_shaping() {
         if [ "$kind" = ours ]; then add tc qdisc del dev "$device" root; fi
     elif [[ $kind == foreign* ]]; then
         fail "$device has a root qdisc that is not netem's (${kind#foreign }): remove it first (tc qdisc del dev $device root) or pass another --device"
-    elif [ "$kind" = ours ] && [ -n "$same_layout" ]; then
+    elif [ "$kind" = ours ] && [ -n "$same_layout" ] && ! needs_new_tree "$device" "$direction"; then
         plan_leaves "$device" "$direction"
     else
         # The kernel does not allow replacing a root htb qdisc, so delete it first.

@@ -34,11 +34,11 @@ action_check() {
         cut) cuts_one_way "$@" >/dev/null ;;
         heal | clear | end) [ $# = 0 ] || usage_error "$action takes no arguments" ;;
         note) [ $# -gt 0 ] || usage_error "note takes a message" ;;
-        kill | start | freeze | thaw | move)
+        kill | start | kill-redis | start-redis | freeze | thaw | move)
             [ $# = 1 ] || { usage_error "$action takes one set of nodes"; return; }
             set_nodes "$1" >/dev/null
             ;;
-        *) usage_error "unknown action '$action': expected apply, link, partition, cut, heal, clear, note or end, or in netem/lab also kill, start, freeze, thaw, move" ;;
+        *) usage_error "unknown action '$action': expected apply, link, partition, cut, heal, clear, note or end, or in netem/lab also kill, start, kill-redis, start-redis, freeze, thaw, move" ;;
     esac
 }
 

@@ -129,6 +129,7 @@ parse_other() {
             if [ "$1" = uniform ]; then kept=(); fi
             ;;
         limit) [[ ${1-} =~ ^[1-9][0-9]{0,6}$ ]] || usage_error "limit takes a number of packets, not '${1-}'" ;;
+        burst | codel) usage_error "'$word' works only in netem/lab" ;;
         *) usage_error "unknown netem parameter '$word': expected delay, distribution, loss, duplicate, corrupt, reorder, rate or limit (slot, ecn and seed are not supported)" ;;
     esac
 }
