@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::groups;
-use crate::groups::NodeSet;
+use crate::groups::{Hosts, NodeSet};
 use crate::impairment::Impairment;
 
 const PROFILES: &str = include_str!("../profiles.tsv");
@@ -20,6 +20,8 @@ pub(crate) type LinkSpec = (usize, usize, String);
 pub(crate) enum NodeOp {
     Kill,
     Start,
+    KillRedis,
+    StartRedis,
     Freeze,
     Thaw,
     /// Assigns new IP addresses.
@@ -47,6 +49,14 @@ pub(crate) enum Action {
     Node(NodeOp, NodeSet),
 }
 
+impl Action {
+    /// Checks whether the action has a link parameter that the kernel's netem lacks.
+    pub(crate) fn needs_emulator(&self) -> bool {
+        let Self::Shape(directions) = self else { return false };
+        directions.iter().any(|(_, _, spec)| Impairment::parse(spec).is_ok_and(|link| link.needs_emulator()))
+    }
+}
+
 /// One timed action of a scenario.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Step {
@@ -57,49 +67,51 @@ pub(crate) struct Step {
     pub(crate) action: Action,
 }
 
-/// Parses a line such as `link n1 n3 profile 3g` for a lab with `nodes` nodes. `node_regions` lists the region of each
-/// node. If there are more nodes than regions, the regions are assigned round-robin.
+/// Parses a line such as `link n1 n3 profile 3g`. `node_regions` lists the region of each node. If there are more
+/// nodes than regions, the regions are assigned round-robin. The client host is in the first region.
 ///
 /// # Errors
 /// Returns a message that names the invalid argument.
-pub(crate) fn parse(line: &str, nodes: usize, node_regions: &[String]) -> Result<Action, String> {
+pub(crate) fn parse(line: &str, hosts: Hosts, node_regions: &[String]) -> Result<Action, String> {
     let arguments: Vec<&str> = line.split_whitespace().collect();
     let (&action, rest) = arguments.split_first().ok_or("missing action")?;
     let without_arguments = |action: Action| {
         if rest.is_empty() { Ok(action) } else { Err(format!("{:?} takes no arguments", arguments[0])) }
     };
     let node_op = |node_op: NodeOp| match rest {
-        [set] => Ok(Action::Node(node_op, groups::set(set, nodes)?)),
+        [set] if node_op == NodeOp::Move => Ok(Action::Node(node_op, hosts.set(set)?)),
+        [set] => Ok(Action::Node(node_op, Hosts::without_client(hosts.nodes).set(set)?)),
         _ => Err(format!("{action} takes one set of nodes, such as n1,n2")),
     };
-    let all = || (0..nodes).collect::<NodeSet>();
     match action {
-        "apply" if rest == ["regions"] => Ok(Action::Shape(by_regions(nodes, node_regions)?)),
-        "apply" => Ok(Action::Shape(link_specs(&all(), &all(), &resolve_spec(rest)?))),
-        "link" => link(rest, nodes),
-        "partition" => Ok(Action::Partition(groups::partition(rest, nodes)?)),
-        "cut" => Ok(Action::Cut(groups::one_way(rest, nodes)?)),
+        "apply" if rest == ["regions"] => Ok(Action::Shape(by_regions(hosts, node_regions)?)),
+        "apply" => Ok(Action::Shape(link_specs(&hosts.all(), &hosts.all(), &resolve_spec(rest)?))),
+        "link" => link(rest, hosts),
+        "partition" => Ok(Action::Partition(groups::partition(rest, hosts)?)),
+        "cut" => Ok(Action::Cut(groups::one_way(rest, hosts)?)),
         "heal" => without_arguments(Action::Heal),
         "clear" => without_arguments(Action::Clear),
         "end" => without_arguments(Action::End),
         "note" => Ok(Action::Note(rest.join(" "))),
         "kill" => node_op(NodeOp::Kill),
         "start" => node_op(NodeOp::Start),
+        "kill-redis" => node_op(NodeOp::KillRedis),
+        "start-redis" => node_op(NodeOp::StartRedis),
         "freeze" => node_op(NodeOp::Freeze),
         "thaw" => node_op(NodeOp::Thaw),
         "move" => node_op(NodeOp::Move),
         other => Err(format!(
             "unknown action {other:?}: expected apply, link, partition, cut, heal, clear, note, end, kill, start, \
-             freeze, thaw or move"
+             kill-redis, start-redis, freeze, thaw or move"
         )),
     }
 }
 
-fn link(arguments: &[&str], nodes: usize) -> Result<Action, String> {
+fn link(arguments: &[&str], hosts: Hosts) -> Result<Action, String> {
     let [one, other, rest @ ..] = arguments else {
         return Err("link takes two sets of nodes and a profile or netem parameters: link n1 n3 profile 3g".to_owned());
     };
-    let (one, other) = (groups::set(one, nodes)?, groups::set(other, nodes)?);
+    let (one, other) = (hosts.set(one)?, hosts.set(other)?);
     let (is_one_way, rest) = match rest {
         ["one-way", rest @ ..] => (true, rest),
         rest => (false, rest),
@@ -158,10 +170,11 @@ pub(crate) fn regions() -> Vec<&'static str> {
 
 /// Returns the parameters of every link direction. The delay of each direction is half the round-trip time between the
 /// regions of its two nodes.
-fn by_regions(nodes: usize, node_regions: &[String]) -> Result<Vec<LinkSpec>, String> {
-    let all: NodeSet = (0..nodes).collect();
+fn by_regions(hosts: Hosts, node_regions: &[String]) -> Result<Vec<LinkSpec>, String> {
+    let all = hosts.all();
+    let region = |host: usize| &node_regions[if host < hosts.nodes { host % node_regions.len() } else { 0 }];
     let between = |(from, to): (usize, usize)| {
-        let (one, other) = (&node_regions[from % node_regions.len()], &node_regions[to % node_regions.len()]);
+        let (one, other) = (region(from), region(to));
         let column = regions().iter().position(|name| name == other);
         let row = rows(REGIONS).find(|row| row.first() == Some(&one.as_str()));
         let rtt_ms = row.zip(column).and_then(|(row, column)| row.get(column + 1)?.parse::<f64>().ok());
@@ -180,14 +193,14 @@ fn by_regions(nodes: usize, node_regions: &[String]) -> Result<Vec<LinkSpec>, St
 ///
 /// # Errors
 /// Returns the number of the invalid line and the reason.
-pub(crate) fn parse_scenario(text: &str, nodes: usize, node_regions: &[String]) -> Result<Vec<Step>, String> {
+pub(crate) fn parse_scenario(text: &str, hosts: Hosts, node_regions: &[String]) -> Result<Vec<Step>, String> {
     let mut steps: Vec<Step> = Vec::new();
     for (number, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
         let line = line.split('#').next().unwrap_or_default().trim();
         if line.is_empty() {
             continue;
         }
-        let step = parse_step(line, nodes, node_regions).map_err(|reason| format!("line {}: {reason}", number + 1))?;
+        let step = parse_step(line, hosts, node_regions).map_err(|reason| format!("line {}: {reason}", number + 1))?;
         if steps.last().is_some_and(|last| step.at < last.at) {
             return Err(format!("line {}: the time is earlier than on the previous line", number + 1));
         }
@@ -200,20 +213,22 @@ pub(crate) fn parse_scenario(text: &str, nodes: usize, node_regions: &[String]) 
     if steps.is_empty() { Err("the scenario is empty".to_owned()) } else { Ok(steps) }
 }
 
-fn parse_step(line: &str, nodes: usize, node_regions: &[String]) -> Result<Step, String> {
+fn parse_step(line: &str, hosts: Hosts, node_regions: &[String]) -> Result<Step, String> {
     let (at, text) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
     let at = at.strip_prefix("t+").ok_or_else(|| format!("expected a time such as t+10s, found {at}"))?;
     let at = humantime::parse_duration(at)
         .map_err(|_| format!("invalid duration {at}: expected a value such as 500ms, 10s, 1.5m or 1h"))?;
-    Ok(Step { at, text: text.trim().to_owned(), action: parse(text, nodes, node_regions)? })
+    Ok(Step { at, text: text.trim().to_owned(), action: parse(text, hosts, node_regions)? })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const HOSTS: Hosts = Hosts::without_client(3);
+
     fn parse_action(line: &str) -> Result<Action, String> {
-        parse(line, 3, &["ireland".to_owned(), "frankfurt".to_owned()])
+        parse(line, HOSTS, &["ireland".to_owned(), "frankfurt".to_owned()])
     }
 
     #[test]
@@ -242,15 +257,36 @@ mod tests {
         assert_eq!(directions[0], (0, 1, "delay 10ms limit 20000".to_owned()));
         assert_eq!(directions[1], (0, 2, "delay 0.5ms limit 20000".to_owned()));
         assert!(
-            by_regions(regions().len(), &regions().iter().map(|&name| name.to_owned()).collect::<Vec<_>>()).is_ok()
+            by_regions(
+                Hosts::without_client(regions().len()),
+                &regions().iter().map(|&name| name.to_owned()).collect::<Vec<_>>()
+            )
+            .is_ok()
         );
+    }
+
+    #[test]
+    fn client_host_has_links_but_no_process() {
+        let regions = ["ireland".to_owned(), "frankfurt".to_owned()];
+        let parse = |line| parse(line, Hosts { nodes: 3, has_client: true }, &regions);
+        let Ok(Action::Shape(directions)) = parse("apply regions") else { panic!() };
+        assert!(directions.contains(&(3, 0, "delay 0.5ms limit 20000".to_owned())));
+        assert_eq!(parse("kill all"), Ok(Action::Node(NodeOp::Kill, [0, 1, 2].into())));
+        assert!(parse("kill client").is_err() && parse("move client").is_ok());
+    }
+
+    #[test]
+    fn only_bursts_and_codel_need_the_emulator() {
+        let needs_emulator = |line| parse_action(line).unwrap().needs_emulator();
+        assert!(needs_emulator("apply loss 1% burst 5ms") && needs_emulator("link n1 n2 rate 1mbit codel"));
+        assert!(!needs_emulator("apply bursty") && !needs_emulator("apply none") && !needs_emulator("heal"));
     }
 
     #[test]
     fn scenario_parses_into_ordered_steps() {
         let text =
             "# remark\nt+0s apply delay 1ms # all\n\nt+1.5s kill n1,n2\nt+10s heal\nt+1m note well done\nt+2m end\nx";
-        let steps = parse_scenario(text, 3, &[]).unwrap();
+        let steps = parse_scenario(text, HOSTS, &[]).unwrap();
         assert_eq!(
             steps.iter().map(|step| step.at.as_millis()).collect::<Vec<_>>(),
             [0, 1_500, 10_000, 60_000, 120_000]
@@ -278,7 +314,7 @@ mod tests {
             ("t+1s apply loss 1% 2%", "correlated"),
             ("t+1s cut n1 n9", "n9"),
         ] {
-            let error = parse_scenario(text, 3, &[]).expect_err(text);
+            let error = parse_scenario(text, HOSTS, &[]).expect_err(text);
             assert!(error.contains(expected), "{text}: {error}");
         }
     }

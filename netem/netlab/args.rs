@@ -9,7 +9,8 @@ use crate::net::Backend;
 /// Arguments shared by all subcommands that start a lab.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct CommonArgs {
-    /// Link backend. By default, the kernel if it has netem, and the emulator otherwise.
+    /// Link backend. By default, the kernel if it has netem, and the emulator otherwise. Links with `burst` or
+    /// `codel` need the emulator.
     #[arg(long)]
     links: Option<Backend>,
     /// Random seed for the emulator's loss and jitter.
@@ -34,6 +35,6 @@ impl CommonArgs {
         let program = program.ok_or("the dynamomini binary was not found: run `cargo build`, or pass --program")?;
         let program = program.canonicalize().map_err(|error| error.to_string())?;
         let cluster = ClusterConfig { nodes, storage, program, settings: self.settings.clone(), sites: Vec::new() };
-        Ok(LabConfig { cluster, backend: self.links, seed: self.seed, ipv6: self.ipv6, bare: false })
+        Ok(LabConfig { cluster, backend: self.links, seed: self.seed, ipv6: self.ipv6, bare: false, has_client: false })
     }
 }

@@ -83,6 +83,9 @@ impl Cluster {
             cluster.write(&format!("{}.toml", groups::name(node)), &cluster.node_toml(node))?;
         }
         cluster.write("client.toml", &cluster.client_toml(None))?;
+        if let Some(site) = cluster.config.sites.first() {
+            cluster.write(&site_client_file(groups::CLIENT), &cluster.client_toml(Some(site)))?;
+        }
         for (node, site) in cluster.config.sites.iter().enumerate() {
             cluster.write(&site_client_file(&groups::name(node)), &cluster.client_toml(Some(site)))?;
         }
@@ -160,7 +163,7 @@ impl Cluster {
             return Err(format!("{} is already running", groups::name(node)));
         }
         if self.config.storage == Storage::Redis && self.redis_servers[node].is_none() {
-            self.redis_servers[node] = Some(self.start_redis(node)?);
+            self.start_redis(node)?;
         }
         let mut command = inside(node, &self.config.program);
         command.args(["node", "--config"]).arg(self.dir.join(format!("{}.toml", groups::name(node))));
@@ -191,18 +194,43 @@ impl Cluster {
 
     /// Starts a node's Redis server in the node's network namespace, where the default Redis port is free. The server
     /// syncs every write to disk, because the node's durability guarantee depends on that.
-    fn start_redis(&self, node: usize) -> Result<Child, String> {
+    ///
+    /// # Errors
+    /// Fails if the node uses no Redis server, or the server is already running or does not start.
+    pub(crate) fn start_redis(&mut self, node: usize) -> Result<(), String> {
+        if let Some(child) = self.redis_server(node)?
+            && child.try_wait().map_err(|error| error.to_string())?.is_none()
+        {
+            return Err(format!("the Redis server of {} is already running", groups::name(node)));
+        }
         let dir = self.dir.join(groups::name(node)).join("redis");
         std::fs::create_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
-        let child = spawn_redis(node, &dir, &["--appendonly", "yes", "--appendfsync", "always"])?;
+        self.redis_servers[node] = Some(spawn_redis(node, &dir, &["--appendonly", "yes", "--appendfsync", "always"])?);
         let is_ready = || {
             let mut command = inside(node, Path::new("redis-cli"));
             command.arg("ping");
             shell::run_with_input(command, "").is_ok_and(|output| output.trim() == "PONG")
         };
         poll_until(TIMEOUT, is_ready)
-            .map(|_| child)
+            .map(drop)
             .ok_or_else(|| format!("the Redis server of {} did not start", groups::name(node)))
+    }
+
+    /// Kills a node's Redis server with SIGKILL. The node keeps running.
+    ///
+    /// # Errors
+    /// Fails if the node uses no Redis server, or the server is not running.
+    pub(crate) fn kill_redis(&mut self, node: usize) -> Result<(), String> {
+        let not_running = || format!("the Redis server of {} is not running", groups::name(node));
+        let mut child = self.redis_server(node)?.take().ok_or_else(not_running)?;
+        child.kill().and_then(|()| child.wait()).map(drop).map_err(|error| error.to_string())
+    }
+
+    fn redis_server(&mut self, node: usize) -> Result<&mut Option<Child>, String> {
+        if self.config.storage != Storage::Redis {
+            return Err("the nodes have no Redis servers: start the lab with --storage redis".to_owned());
+        }
+        Ok(&mut self.redis_servers[node])
     }
 
     /// Starts all nodes, and waits until they all see each other.

@@ -15,14 +15,14 @@ use hdrhistogram::Histogram;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tun_rs::{DeviceBuilder, SyncDevice};
 
+use crate::distribution;
 use crate::fabric::{Counts, Fabric};
+use crate::groups::Hosts;
 use crate::impairment::Impairment;
-use crate::{distribution, groups};
+use crate::link::MTU;
 
 /// Length of a device's transmit queue, in packets.
 const QUEUE_LENGTH: u32 = 10_000;
-/// The Ethernet MTU, so that path MTU discovery behaves as on a real network.
-const MTU: u16 = 1_500;
 /// Maximum number of packets to read from one device at a time. The limit keeps a busy device from delaying the other
 /// devices and the delivery of packets that are due.
 const READ_BATCH: usize = 32;
@@ -66,6 +66,7 @@ pub(crate) struct Report {
 }
 
 struct Emulator {
+    hosts: Hosts,
     fabric: Fabric,
     devices: Vec<SyncDevice>,
     control: UnixDatagram,
@@ -74,31 +75,31 @@ struct Emulator {
     refused: u64,
 }
 
-/// Returns the name that a node's device has before it is moved into the node's namespace.
-pub(crate) fn device(node: usize) -> String {
-    format!("lab-{}", groups::name(node))
+/// Returns the name that a host's device has before it is moved into the host's namespace.
+pub(crate) fn device(host: usize) -> String {
+    format!("lab-{host}")
 }
 
 /// Runs the emulator indefinitely. Prints `ready` once the devices exist.
 ///
 /// # Errors
 /// Fails if the devices or the control socket cannot be created or polled.
-pub(crate) fn run(nodes: usize, seed: u64, control: &Path) -> Result<(), String> {
+pub(crate) fn run(hosts: Hosts, seed: u64, control: &Path) -> Result<(), String> {
     let open = |node| -> std::io::Result<SyncDevice> {
         let builder = DeviceBuilder::new().name(device(node)).mtu(MTU).tx_queue_len(QUEUE_LENGTH).enable(false);
         let tun = builder.build_sync()?;
         tun.set_nonblocking(true)?;
         Ok(tun)
     };
-    let devices = (0..nodes).map(|node| open(node).map_err(|error| format!("{}: {error}", device(node))));
+    let devices = (0..hosts.count()).map(|node| open(node).map_err(|error| format!("{}: {error}", device(node))));
     let devices = devices.collect::<Result<Vec<_>, String>>()?;
     let socket = UnixDatagram::bind(control).map_err(|error| format!("{}: {error}", control.display()))?;
     socket.set_nonblocking(true).map_err(|error| error.to_string())?;
     // With the default timer slack, sleeps can overshoot by 50 microseconds.
     rustix::thread::set_current_timer_slack(std::num::NonZeroU64::new(1)).map_err(|error| error.to_string())?;
     let late = Histogram::new_with_bounds(1, LATE_MAX, 3).map_err(|error| error.to_string())?;
-    let (fabric, began) = (Fabric::new(nodes, seed), Instant::now());
-    let mut emulator = Emulator { fabric, devices, control: socket, began, late, refused: 0 };
+    let (fabric, began) = (Fabric::new(hosts.count(), seed), Instant::now());
+    let mut emulator = Emulator { hosts, fabric, devices, control: socket, began, late, refused: 0 };
     let mut out = std::io::stdout();
     writeln!(out, "ready").and_then(|()| out.flush()).map_err(|error| error.to_string())?;
     loop {
@@ -190,7 +191,8 @@ impl Emulator {
 
     fn execute(&mut self, command: &str) -> Result<String, String> {
         let arguments: Vec<&str> = command.split_whitespace().collect();
-        let node = |text: &str| groups::node(text, self.fabric.nodes());
+        let hosts = self.hosts;
+        let node = |text: &str| hosts.index(text);
         match arguments.as_slice() {
             ["shape", from, to, rest @ ..] => self.shape(node(from)?, node(to)?, &rest.join(" "))?,
             ["cut", from, to] => self.fabric.cut(node(from)?, node(to)?, true),

@@ -8,8 +8,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use crate::distribution::Distribution;
+use crate::ecn;
 use crate::impairment::Impairment;
-use crate::link::{Fate, Link};
+use crate::link::{Fate, Link, Packet};
 
 /// The packet counters of one link direction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -25,6 +26,10 @@ pub(crate) struct Counts {
     pub(crate) duplicated: u64,
     pub(crate) corrupted: u64,
     pub(crate) reordered: u64,
+    /// Dropped by CoDel.
+    pub(crate) congested: u64,
+    /// Marked by CoDel.
+    pub(crate) marked: u64,
 }
 
 /// A packet in flight.
@@ -77,11 +82,6 @@ impl Fabric {
         };
         let directions = (0..nodes * nodes).map(direction).collect();
         Self { nodes, addresses: BTreeMap::new(), directions, queue: BinaryHeap::new(), sequence: 0, strays: 0 }
-    }
-
-    /// Returns the number of nodes.
-    pub(crate) fn nodes(&self) -> usize {
-        self.nodes
     }
 
     /// Assigns an additional address to a node.
@@ -148,7 +148,8 @@ impl Fabric {
             direction.counts.cut += 1;
             return;
         }
-        let (original, duplicate) = direction.link.offer(now, packet.len());
+        let (original, duplicate) =
+            direction.link.offer(now, Packet { length: packet.len(), is_ecn_capable: ecn::is_capable(packet) });
         // As in the kernel, the duplicate is queued first.
         for fate in duplicate.into_iter().chain(Some(original)) {
             self.send(fate, from, to, packet);
@@ -160,11 +161,16 @@ impl Fabric {
         match fate {
             Fate::Lost => counts.lost += 1,
             Fate::Full => counts.full += 1,
-            Fate::Arrives { at, flip, overtakes, is_copy } => {
+            Fate::Congested => counts.congested += 1,
+            Fate::Arrives { at, flip, overtakes, is_copy, is_marked } => {
+                counts.marked += u64::from(is_marked);
                 counts.duplicated += u64::from(is_copy);
                 counts.reordered += u64::from(overtakes);
                 counts.corrupted += u64::from(flip.is_some());
                 let mut packet = packet.to_vec();
+                if is_marked {
+                    ecn::mark(&mut packet);
+                }
                 if let Some(random) = flip {
                     flip_bit(&mut packet, random);
                 }
@@ -297,6 +303,23 @@ mod tests {
         // A duplicate that is dropped is counted in `lost` or `full` but not in `duplicated`, so the right-hand side
         // can be larger.
         assert!(offered + duplicated <= arrived + lost + full);
+    }
+
+    #[test]
+    fn codel_marks_only_packets_that_allow_it() {
+        for is_capable in [false, true] {
+            let mut fabric = fabric();
+            set_impairment(&mut fabric, 0, 1, "rate 100kbit codel ecn");
+            let mut packet = packet(1, 0);
+            packet[1] = u8::from(is_capable);
+            for _ in 0..200 {
+                fabric.offer(MS, 0, &packet);
+            }
+            let arrivals = std::iter::from_fn(|| fabric.pop_due(10_000 * MS));
+            let changed = arrivals.filter(|arrival| arrival.packet != packet).count();
+            let Counts { congested, marked, .. } = counts(&fabric, 0, 1);
+            assert_eq!((marked > 0, congested > 0, changed as u64), (is_capable, !is_capable, marked));
+        }
     }
 
     #[test]

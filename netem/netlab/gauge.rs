@@ -13,11 +13,12 @@ use std::time::{Duration, Instant};
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
+use crate::actions::{self, Action};
 use crate::args::CommonArgs;
 use crate::cluster::Storage;
+use crate::groups::Hosts;
 use crate::lab::Lab;
 use crate::sandbox::print_line;
-use crate::{actions, groups};
 
 /// The default cases. They cover each netem parameter, and the combinations in which parameters interact.
 const CASES: [&str; 18] = [
@@ -54,6 +55,7 @@ const MATRIX_WAIT: Duration = Duration::from_secs(1);
 const SMALL: usize = 200;
 const LARGE: usize = 1_000;
 const PORT: u16 = 9_000;
+const HOSTS: Hosts = Hosts::without_client(2);
 
 /// Arguments of `gauge`.
 #[derive(Debug, Clone, clap::Args)]
@@ -110,8 +112,11 @@ impl Args {
             [] => CASES.iter().map(|&case| case.to_owned()).collect(),
             given => given.to_vec(),
         };
-        let mut config = self.common.lab_config(2, Storage::Memory)?;
+        let mut config = self.common.lab_config(HOSTS.nodes, Storage::Memory)?;
         config.bare = true;
+        for case in &cases {
+            config.prepare_for(&shape(case)?)?;
+        }
         let mut lab = Lab::new(&config, &dir.join("gauge"))?;
         for case in &cases {
             let result = self.best_attempt(&mut lab, case)?;
@@ -138,8 +143,8 @@ impl Args {
     }
 
     fn measure(&self, lab: &mut Lab, case: &str) -> Result<CaseResult, String> {
-        lab.perform(&actions::parse("clear", 2, &[])?)?;
-        lab.perform(&actions::parse(&format!("link n1 n2 one-way {case}"), 2, &[])?)?;
+        lab.perform(&Action::Clear)?;
+        lab.perform(&shape(case)?)?;
         lab.net.reset_counters()?;
         let length = if case.contains("limit 200") { LARGE } else { SMALL };
         let interval = Duration::from_secs(1) / self.rate.max(1);
@@ -153,11 +158,16 @@ impl Args {
     }
 }
 
+/// Returns the action that applies a case to the measured link.
+fn shape(case: &str) -> Result<Action, String> {
+    actions::parse(&format!("link n1 n2 one-way {case}"), HOSTS, &[])
+}
+
 /// Sends datagrams from the first node to the second. Returns the received datagrams in arrival order, and the number
 /// that were sent late.
 fn exchange(lab: &Lab, packets: u32, interval: Duration, length: usize) -> Result<(Vec<Received>, u32), String> {
-    let receiver = socket(1, PORT)?;
-    let sender = socket(0, 0)?;
+    let receiver = socket(&HOSTS.name(1), PORT)?;
+    let sender = socket(&HOSTS.name(0), 0)?;
     let [to, _] = lab.net.addresses(1);
     sender.connect((to, PORT)).map_err(|error| error.to_string())?;
     let began = Instant::now();
@@ -181,8 +191,9 @@ fn exchange(lab: &Lab, packets: u32, interval: Duration, length: usize) -> Resul
 /// # Errors
 /// Fails if the sockets cannot be created or used.
 pub(crate) fn matrix(lab: &Lab) -> Result<String, String> {
-    let nodes = lab.net.nodes();
-    let sockets = (0..nodes).map(|node| socket(node, PORT)).collect::<Result<Vec<_>, _>>()?;
+    let hosts = lab.net.hosts();
+    let nodes = hosts.count();
+    let sockets = (0..nodes).map(|node| socket(&hosts.name(node), PORT)).collect::<Result<Vec<_>, _>>()?;
     for (from, socket) in sockets.iter().enumerate() {
         for to in 0..nodes {
             let [address, _] = lab.net.addresses(to);
@@ -210,9 +221,9 @@ pub(crate) fn matrix(lab: &Lab) -> Result<String, String> {
 
 /// Binds a socket in a node's network namespace. A temporary thread enters the namespace to do so, which leaves the
 /// calling thread in its own namespace.
-fn socket(node: usize, port: u16) -> Result<UdpSocket, String> {
+fn socket(host: &str, port: u16) -> Result<UdpSocket, String> {
+    let path = format!("/run/netns/{host}");
     let bind = move || -> Result<UdpSocket, String> {
-        let path = format!("/run/netns/{}", groups::name(node));
         let namespace = File::open(&path).map_err(|error| format!("{path}: {error}"))?;
         move_into_link_name_space(std::os::fd::AsFd::as_fd(&namespace), Some(LinkNameSpaceType::Network))
             .map_err(|error| format!("{path}: {error}"))?;
@@ -311,7 +322,7 @@ mod tests {
     #[test]
     fn all_default_cases_parse() {
         for case in CASES {
-            assert!(actions::parse(&format!("link n1 n2 one-way {case}"), 2, &[]).is_ok(), "{case}");
+            assert!(shape(case).is_ok(), "{case}");
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Parses link impairments from tc-netem(8) parameters.
 //!
 //! A subset of the parameters is supported, each with the same meaning as in tc. All other parameters are rejected, to
-//! ensure that a line means the same with the kernel's netem as with the lab's user-space emulator.
+//! ensure that a line means the same with the kernel's netem as with the lab's user-space emulator. Only the emulator has
+//! the additional parameters `burst` and `codel`.
 
 use std::time::Duration;
 
@@ -26,6 +27,13 @@ pub(crate) enum Loss {
     None,
     /// Each packet is lost independently with this probability.
     Random(f64),
+    /// The link loses all packets during bursts, which have a random duration and do not depend on the traffic.
+    Bursts {
+        /// The share of the time that the bursts take.
+        share: f64,
+        /// The mean duration of a burst.
+        length: Duration,
+    },
     /// The Gilbert-Elliott model, which may switch between a good and a bad state on each packet.
     Gemodel {
         /// Probability of switching from the good to the bad state.
@@ -37,6 +45,15 @@ pub(crate) enum Loss {
         /// Loss probability in the good state.
         good: f64,
     },
+}
+
+/// The management of the queue in front of a rate limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Queue {
+    /// Packets are dropped only if the queue is full.
+    TailDrop,
+    /// CoDel drops packets. With `ecn`, it marks them instead if their sender understands marks.
+    Codel { ecn: bool },
 }
 
 /// The impairment of one link direction.
@@ -60,6 +77,7 @@ pub(crate) struct Impairment {
     pub(crate) rate: Option<f64>,
     /// Maximum number of packets in flight.
     pub(crate) limit: usize,
+    pub(crate) queue: Queue,
 }
 
 impl Default for Impairment {
@@ -77,6 +95,7 @@ impl Default for Impairment {
             gap: 0,
             rate: None,
             limit: DEFAULT_LIMIT,
+            queue: Queue::TailDrop,
         }
     }
 }
@@ -106,6 +125,11 @@ impl<'a> Tokens<'a> {
         self.position += 1;
         Some(found)
     }
+
+    /// Consumes the next token if it is this word.
+    fn keyword(&mut self, keyword: &str) -> bool {
+        self.optional(|word| (word == keyword).then_some(())).is_some()
+    }
 }
 
 impl Impairment {
@@ -128,6 +152,11 @@ impl Impairment {
         Ok(link)
     }
 
+    /// Checks whether the kernel's netem lacks one of the parameters.
+    pub(crate) fn needs_emulator(&self) -> bool {
+        self.queue != Queue::TailDrop || matches!(self.loss, Loss::Bursts { .. })
+    }
+
     fn parse_parameter(&mut self, word: &str, tokens: &mut Tokens<'_>) -> Result<(), String> {
         match word {
             "delay" => self.parse_delay(tokens)?,
@@ -145,6 +174,7 @@ impl Impairment {
                 let parse = |text: &str| text.parse().ok().filter(|limit| (1..=LIMIT_MAX).contains(limit));
                 self.limit = tokens.value(word, parse, "1000 packets")?;
             }
+            "codel" => self.queue = Queue::Codel { ecn: tokens.keyword("ecn") },
             "ecn" | "slot" | "seed" | "trace" => {
                 return Err(format!("the tc-netem parameter {word} is not supported"));
             }
@@ -169,7 +199,7 @@ impl Impairment {
         self.reorder = tokens.value("reorder", percent, "25%, a percentage")?;
         self.reorder_correlation = tokens.optional(percent).unwrap_or(0.0);
         self.gap = 1;
-        if tokens.optional(|word| (word == "gap").then_some(())).is_some() {
+        if tokens.keyword("gap") {
             let parse = |text: &str| text.parse().ok().filter(|gap| (1..=GAP_MAX).contains(gap));
             self.gap = tokens.value("gap", parse, "5 packets")?;
         }
@@ -185,6 +215,9 @@ impl Impairment {
         }
         if self.reorder > 0.0 && self.delay.is_zero() {
             return Err("reorder needs a delay, which the reordered packets skip".to_owned());
+        }
+        if seen.contains(&"codel") && self.rate.is_none() {
+            return Err("codel needs a rate, whose queue it manages: rate 1mbit codel".to_owned());
         }
         Ok(())
     }
@@ -212,7 +245,12 @@ fn loss(tokens: &mut Tokens<'_>) -> Result<Loss, String> {
                 .to_owned(),
         );
     }
-    Ok(if probability > 0.0 { Loss::Random(probability) } else { Loss::None })
+    let mut loss = Loss::Random(probability);
+    if tokens.keyword("burst") {
+        let parse = |text: &str| duration(text).filter(|length| !length.is_zero());
+        loss = Loss::Bursts { share: probability, length: tokens.value("burst", parse, "10ms, with a unit")? };
+    }
+    Ok(if probability > 0.0 { loss } else { Loss::None })
 }
 
 fn parse_probability(parameter: &str, tokens: &mut Tokens<'_>) -> Result<f64, String> {
@@ -283,6 +321,7 @@ mod tests {
             gap: 5,
             rate: Some(1e7),
             limit: 200,
+            queue: Queue::TailDrop,
         };
         assert_eq!(link, Ok(expected));
         assert_eq!(Impairment::parse("loss 0%"), Ok(Impairment::default()));
@@ -332,6 +371,9 @@ mod tests {
             ("delay 5ms 1ms distribution ../x", "distribution ../x"),
             ("reorder 25% gap 0 delay 5ms", "gap 0"),
             ("lag 5ms", "lag"),
+            ("codel", "needs a rate"),
+            ("loss 1% burst 0ms", "burst 0ms"),
+            ("burst 10ms", "misplaced netem parameter burst"),
         ] {
             let error = Impairment::parse(text).expect_err(text);
             assert!(error.contains(named), "{text}: {error}");

@@ -8,7 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-use crate::{groups, shell};
+use crate::groups::Hosts;
+use crate::shell;
 
 /// The token bucket's rate, which limits the speed of every link.
 const LINK_RATE: &str = "1gbit";
@@ -18,55 +19,55 @@ fn mac_address(node: usize) -> String {
 }
 
 /// Creates the bridge, the veth pairs and their qdiscs.
-pub(crate) fn create_links(nodes: usize) -> Result<(), String> {
+pub(crate) fn create_links(hosts: Hosts) -> Result<(), String> {
     let mut commands = String::from("link add br0 type bridge\nlink set br0 up\n");
-    for node in 0..nodes {
-        let name = groups::name(node);
+    for node in 0..hosts.count() {
+        let name = hosts.name(node);
         commands += &format!("link add v{name} type veth peer name eth0 netns {name}\n");
         commands += &format!("link set v{name} master br0\nlink set v{name} addrgenmode none up\n");
     }
     shell::ip(None, &commands)?;
-    for node in 0..nodes {
+    for node in 0..hosts.count() {
         let lines = format!("link set eth0 address {} addrgenmode none up\nlink set lo up\n", mac_address(node));
-        shell::ip(Some(&groups::name(node)), &lines)?;
-        shell::tc(&tree(node, nodes))?;
+        shell::ip(Some(&hosts.name(node)), &lines)?;
+        shell::tc(&tree(node, hosts))?;
     }
     Ok(())
 }
 
 /// Returns the `tc` commands that set up the veth device of node `to`, with one htb class per sender and no
 /// impairments.
-fn tree(to: usize, nodes: usize) -> String {
-    let device = format!("v{}", groups::name(to));
+fn tree(to: usize, hosts: Hosts) -> String {
+    let device = format!("v{}", hosts.name(to));
     let mut lines = format!("qdisc add dev {device} root handle 1: htb\n");
-    for from in (0..nodes).filter(|from| *from != to) {
+    for from in (0..hosts.count()).filter(|from| *from != to) {
         let (class, bucket) = (from + 1, 0x100 + from);
         lines += &format!("class add dev {device} parent 1: classid 1:{class:x} htb rate {LINK_RATE}\n");
         lines += &format!(
             "qdisc add dev {device} parent 1:{class:x} handle {bucket:x}: tbf rate {LINK_RATE} burst 2000 limit 10mb\n"
         );
-        lines += &leaf("add", to, from, "limit 10000");
+        lines += &leaf(hosts, to, from, "limit 10000");
     }
     lines
 }
 
-fn leaf(operation: &str, to: usize, from: usize, spec: &str) -> String {
-    let (device, bucket, handle) = (format!("v{}", groups::name(to)), 0x100 + from, 0x200 + from);
-    format!("qdisc {operation} dev {device} parent {bucket:x}:1 handle {handle:x}: netem {spec}\n")
+fn leaf(hosts: Hosts, to: usize, from: usize, spec: &str) -> String {
+    let (device, bucket, handle) = (format!("v{}", hosts.name(to)), 0x100 + from, 0x200 + from);
+    format!("qdisc add dev {device} parent {bucket:x}:1 handle {handle:x}: netem {spec}\n")
 }
 
 /// Registers a node's addresses in the other nodes' neighbour tables and `tc` filters. The neighbour entries are
 /// permanent, because the kernel's table of dynamic entries is shared by all namespaces and could overflow.
-pub(crate) fn register_addresses(node: usize, nodes: usize, addresses: &[String; 2]) -> Result<(), String> {
+pub(crate) fn register_addresses(node: usize, hosts: Hosts, addresses: &[String; 2]) -> Result<(), String> {
     let mut filters = String::new();
-    for other in (0..nodes).filter(|other| *other != node) {
+    for other in (0..hosts.count()).filter(|other| *other != node) {
         let mut lines = String::new();
         for address in addresses {
             writeln!(lines, "neigh replace {address} lladdr {} dev eth0 nud permanent", mac_address(node))
                 .map_err(|error| error.to_string())?;
         }
-        shell::ip(Some(&groups::name(other)), &lines)?;
-        let filter = format!("filter add dev v{} parent 1:", groups::name(other));
+        shell::ip(Some(&hosts.name(other)), &lines)?;
+        let filter = format!("filter add dev v{} parent 1:", hosts.name(other));
         let class = node + 1;
         filters += &format!("{filter} protocol ip prio 10 u32 match ip src {}/32 flowid 1:{class:x}\n", addresses[0]);
         filters +=
@@ -77,6 +78,7 @@ pub(crate) fn register_addresses(node: usize, nodes: usize, addresses: &[String;
 
 /// Applies the current netem parameters and cuts to the given link directions.
 pub(crate) fn shape(
+    hosts: Hosts,
     directions: &BTreeSet<(usize, usize)>,
     specs: &BTreeMap<(usize, usize), String>,
     cuts: &BTreeSet<(usize, usize)>,
@@ -93,8 +95,8 @@ pub(crate) fn shape(
         };
         // Delete the link's netem qdisc and add a new one. `qdisc change` would keep the old values of any parameters
         // that the new specification omits.
-        lines += &format!("qdisc del dev v{} parent {:x}:1\n", groups::name(to), 0x100 + from);
-        lines += &leaf("add", to, from, &spec);
+        lines += &format!("qdisc del dev v{} parent {:x}:1\n", hosts.name(to), 0x100 + from);
+        lines += &leaf(hosts, to, from, &spec);
     }
     if lines.is_empty() { Ok(()) } else { shell::tc(&lines) }
 }
@@ -105,7 +107,7 @@ mod tests {
 
     #[test]
     fn device_has_one_class_per_sender() {
-        let lines = tree(1, 3);
+        let lines = tree(1, Hosts::without_client(3));
         let expected = "qdisc add dev vn2 root handle 1: htb\n\
             class add dev vn2 parent 1: classid 1:1 htb rate 1gbit\n\
             qdisc add dev vn2 parent 1:1 handle 100: tbf rate 1gbit burst 2000 limit 10mb\n\

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use crate::actions::{Action, NodeOp};
 use crate::cluster::{Cluster, ClusterConfig};
+use crate::groups::Hosts;
+use crate::net;
 use crate::net::{Backend, LinkStats, Net};
 use crate::sandbox::print_line;
-use crate::{groups, net};
 
 /// Time to wait after changing a link, before measuring. The nodes' connections need twenty seconds to adjust to a
 /// higher latency.
@@ -25,6 +26,25 @@ pub(crate) struct LabConfig {
     pub(crate) ipv6: bool,
     /// Whether to create only the network, without node processes.
     pub(crate) bare: bool,
+    /// Whether to add a host that runs no node.
+    pub(crate) has_client: bool,
+}
+
+impl LabConfig {
+    pub(crate) fn hosts(&self) -> Hosts {
+        Hosts { nodes: self.cluster.nodes, has_client: self.has_client }
+    }
+
+    /// Selects the emulator if the action needs it.
+    ///
+    /// # Errors
+    /// Fails if the kernel backend was requested.
+    pub(crate) fn prepare_for(&mut self, action: &Action) -> Result<(), String> {
+        if action.needs_emulator() && *self.backend.get_or_insert(Backend::Emulator) == Backend::Kernel {
+            return Err(net::NEEDS_EMULATOR.to_owned());
+        }
+        Ok(())
+    }
 }
 
 /// A running lab.
@@ -48,7 +68,7 @@ impl Lab {
         }
         let backend = config.backend.unwrap_or_else(Backend::detect);
         let reason = match (config.backend, backend) {
-            (Some(_), _) => "as requested",
+            (Some(_), _) => "as the arguments require",
             (None, Backend::Kernel) => "because the kernel supports it",
             (None, Backend::Emulator) => "because the kernel has no sch_netem",
         };
@@ -61,7 +81,7 @@ impl Lab {
         std::fs::create_dir_all(&bin_dir)
             .and_then(|()| symlink(&config.cluster.program, bin_dir.join("dynamomini")))
             .map_err(|error| format!("{}: {error}", bin_dir.display()))?;
-        let net = Net::new(nodes, backend, dir, config.seed, config.ipv6)?;
+        let net = Net::new(config.hosts(), backend, dir, config.seed, config.ipv6)?;
         let cluster = if config.bare { None } else { Some(Cluster::new(config.cluster.clone(), dir)?) };
         let mut lab = Self { cluster, net, dir: dir.to_owned() };
         if let Some(cluster) = &mut lab.cluster {
@@ -83,6 +103,8 @@ impl Lab {
                 set.iter().try_for_each(|node| match op {
                     NodeOp::Kill => cluster.kill(*node),
                     NodeOp::Start => cluster.start(*node),
+                    NodeOp::KillRedis => cluster.kill_redis(*node),
+                    NodeOp::StartRedis => cluster.start_redis(*node),
                     NodeOp::Freeze => cluster.signal(*node, "STOP"),
                     NodeOp::Thaw => cluster.signal(*node, "CONT"),
                     NodeOp::Move => Ok(()),
@@ -116,15 +138,15 @@ pub(crate) fn bin_dir(dir: &Path) -> PathBuf {
 }
 
 /// Formats the link statistics as text.
-pub(crate) fn format_stats(stats: &LinkStats) -> String {
+pub(crate) fn format_stats(stats: &LinkStats, hosts: Hosts) -> String {
     let mut text = String::new();
     if let Some(report) = &stats.emulator {
         for link in report.ways.iter().filter(|link| link.counts.offered > 0) {
             let counts = &link.counts;
             text += &format!(
-                "{} > {}: {} sent, {} arrived, {} lost, {} cut, {} over the limit, {} duplicated, {} corrupted, {} reordered\n",
-                groups::name(link.from),
-                groups::name(link.to),
+                "{} > {}: {} sent, {} arrived, {} lost, {} cut, {} over the limit, {} duplicated, {} corrupted, {} reordered",
+                hosts.name(link.from),
+                hosts.name(link.to),
                 counts.offered,
                 counts.arrived,
                 counts.lost,
@@ -134,6 +156,10 @@ pub(crate) fn format_stats(stats: &LinkStats) -> String {
                 counts.corrupted,
                 counts.reordered
             );
+            if counts.congested + counts.marked > 0 {
+                text += &format!(", {} dropped and {} marked by CoDel", counts.congested, counts.marked);
+            }
+            text += "\n";
         }
         let late = &report.late_us;
         let policy = if report.is_realtime { "at real-time priority" } else { "at normal priority" };

@@ -151,7 +151,7 @@ impl Args {
 
     fn measure_row(&self, lab: &mut Lab, profile: &str, nodes: usize, engine: Storage) -> Result<Vec<String>, String> {
         let apply = |lab: &mut Lab, spec: &str| {
-            actions::parse(&format!("apply {spec}"), nodes, &[]).and_then(|action| lab.perform(&action))
+            actions::parse(&format!("apply {spec}"), lab.net.hosts(), &[]).and_then(|action| lab.perform(&action))
         };
         apply(lab, profile)?;
         sleep(LINK_ADAPTATION_TIME);

@@ -30,7 +30,7 @@ fn run(link: &mut Link, packets: usize, step: Duration) -> Vec<(Duration, Fate)>
             }
             waits
         });
-        let (one, two) = link.offer(now, 1_000);
+        let (one, two) = link.offer(now, Packet { length: 1_000, is_ecn_capable: true });
         for fate in std::iter::once(one).chain(two) {
             if let Fate::Arrives { at, .. } = fate {
                 in_flight.push(at);
@@ -67,7 +67,7 @@ fn assert_near(label: &str, actual: f64, expected: f64, bound: f64) {
 #[test]
 fn unimpaired_link_delivers_immediately() {
     let fates = run(&mut link(""), 1_000, STEP);
-    let passes = Fate::Arrives { at: Duration::ZERO, flip: None, overtakes: false, is_copy: false };
+    let passes = Fate::Arrives { at: Duration::ZERO, flip: None, overtakes: false, is_copy: false, is_marked: false };
     assert_eq!(fates[0].1, passes);
     assert!(latencies(&fates).iter().all(|latency_ms| *latency_ms == 0.0) && latencies(&fates).len() == 1_000);
 }
@@ -207,4 +207,38 @@ fn table_index_is_uniform() {
     }
     assert!(counts.iter().all(|count: &i32| (count - 10_000).abs() <= 2), "{counts:?}");
     assert_eq!((table_index(0.0, 1), table_index(0.999, 1)), (0, 0));
+}
+
+#[test]
+fn bursts_last_their_time_at_any_packet_rate() {
+    for step_us in [100, 400] {
+        let step = Duration::from_micros(step_us);
+        let fates = run(&mut link("loss 10% burst 10ms"), 10 * PACKETS, step);
+        let runs = fates.chunk_by(|(_, one), (_, other)| (*one == Fate::Lost) == (*other == Fate::Lost));
+        let bursts = runs.filter(|run| run[0].1 == Fate::Lost);
+        let lengths: Vec<f64> = bursts.map(|burst| ratio(burst.len(), 1) * step.as_secs_f64() * 1e3).collect();
+        assert_near("lost", share(&fates, |fate| *fate == Fate::Lost), 0.1, 0.02);
+        assert_near("burst length", mean_and_deviation(&lengths).0, 10.0, 1.7);
+    }
+    assert!(latencies(&run(&mut link("loss 100% burst 10ms"), 100, Duration::ZERO)).is_empty());
+}
+
+// The link needs 8.1 ms for each packet.
+#[test]
+fn codel_drops_or_marks_only_above_the_rate() {
+    let send = |queue: &str, step_us: u64| {
+        run(&mut link(&format!("delay 20ms rate 1mbit {queue}")), 3_000, Duration::from_micros(step_us))
+    };
+    let is_marked = |fate: &Fate| matches!(fate, Fate::Arrives { is_marked: true, .. });
+    let final_latency = |fates: &[(Duration, Fate)]| mean_and_deviation(&latencies(&fates[2_000..])).0;
+    assert_eq!(send("codel", 9_000), send("", 9_000));
+
+    let dropping = send("codel", 7_500);
+    assert_near("dropped", share(&dropping, |fate| *fate == Fate::Congested), 0.075, 0.01);
+    assert!(final_latency(&dropping) < 60.0 && final_latency(&send("", 7_500)) > 1_000.0);
+
+    // This sender ignores the marks, so its queue keeps growing.
+    let marking = send("codel ecn", 7_500);
+    assert_eq!(latencies(&marking), latencies(&send("", 7_500)));
+    assert!(share(&marking, is_marked) > 0.5 && share(&dropping, is_marked) == 0.0);
 }

@@ -1,5 +1,5 @@
 //! A network test lab on one machine: runs nodes in network namespaces, impairs the links between them with `tc-netem`
-//! parameters, and runs scenarios and benchmarks. `netem/netlab/README.md` explains its use.
+//! parameters, and runs scenarios and benchmarks. `netem/README.md` explains its use.
 //!
 //! This file has the command line. Start reading at `lab`, which combines the network (`net`) with the node processes
 //! (`cluster`). Links are shaped by the kernel (`kernel`) or in user space (`emulator`). `sandbox` manages the
@@ -10,8 +10,10 @@ mod actions;
 mod args;
 mod bench;
 mod cluster;
+mod codel;
 mod control;
 mod distribution;
+mod ecn;
 mod emulator;
 mod fabric;
 mod gauge;
@@ -44,6 +46,7 @@ use clap::Parser as _;
 use crate::args::CommonArgs;
 use crate::cluster::Storage;
 use crate::control::ControlClient;
+use crate::groups::Hosts;
 use crate::sandbox::Sandbox;
 
 /// Timeout for a request to a running lab.
@@ -70,8 +73,11 @@ struct Arguments {
 const HELP: &str = "A running lab accepts the same actions as scenario files (see netem/README.md), for example:
   netem/lab apply wan
   netem/lab link n1 n3 one-way delay 50ms 5ms loss 1%
+  netem/lab link n1 n2 loss 10% burst 10ms        (all packets are lost during bursts of 10 ms on average)
+  netem/lab link all client rate 1mbit codel ecn  (CoDel marks packets; without `ecn`, it drops them)
   netem/lab partition n1,n2 n3        cut n2 n1        heal        clear
-  netem/lab kill n3                   start n3         freeze n2   thaw n2        move n2";
+  netem/lab kill n3                   start n3         freeze n2   thaw n2        move n2
+  netem/lab kill-redis n3             start-redis n3";
 
 #[derive(Debug, clap::Subcommand)]
 enum LabCommand {
@@ -84,7 +90,7 @@ enum LabCommand {
         #[command(flatten)]
         up: UpArgs,
     },
-    /// Run a program in a node's namespace, configured as a client of the cluster.
+    /// Run a program on a node's host or on `client`, configured as a client of the cluster.
     Exec {
         node: String,
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, required = true)]
@@ -114,7 +120,13 @@ enum LabCommand {
     #[command(hide = true)]
     Trips(sweep::Args),
     #[command(hide = true)]
-    Emulate { nodes: usize, seed: u64, control: PathBuf },
+    Emulate {
+        nodes: usize,
+        seed: u64,
+        control: PathBuf,
+        #[arg(long)]
+        client: bool,
+    },
     #[command(hide = true)]
     RedisLoad(redis_load::Args),
     #[command(external_subcommand)]
@@ -138,6 +150,9 @@ struct UpArgs {
     /// The nodes' regions for `apply regions`, repeated as needed. By default, all regions in regions.tsv.
     #[arg(long, value_delimiter = ',')]
     regions: Vec<String>,
+    /// Add a host named `client`, which has its own links and runs no node. It is in the site or region of n1.
+    #[arg(long)]
+    client: bool,
     /// Create only the namespaces and links, and start no nodes.
     #[arg(long)]
     bare: bool,
@@ -151,6 +166,7 @@ impl UpArgs {
         let nodes = self.nodes.unwrap_or(3 * self.sites.len().max(1));
         let mut config = self.common.lab_config(nodes, self.storage)?;
         config.bare = self.bare;
+        config.has_client = self.client;
         if !self.sites.is_empty() {
             if nodes < self.sites.len() {
                 return Err(format!("{} sites need at least as many nodes", self.sites.len()));
@@ -158,18 +174,13 @@ impl UpArgs {
             config.cluster.sites = (0..nodes).map(|node| self.sites[node * self.sites.len() / nodes].clone()).collect();
             let defaults = SITE_SETTINGS.map(str::to_owned);
             config.cluster.settings.splice(..0, defaults);
-            return serve::run(
-                &config,
-                dir,
-                self.apply.as_deref().unwrap_or("regions"),
-                &config.cluster.sites,
-                scenario,
-            );
+            let sites = config.cluster.sites.clone();
+            return serve::run(config, dir, self.apply.as_deref().unwrap_or("regions"), &sites, scenario);
         }
 
         let all = || actions::regions().into_iter().map(str::to_owned).collect();
         let node_regions: Vec<String> = if self.regions.is_empty() { all() } else { self.regions.clone() };
-        serve::run(&config, dir, self.apply.as_deref().unwrap_or("none"), &node_regions, scenario)
+        serve::run(config, dir, self.apply.as_deref().unwrap_or("none"), &node_regions, scenario)
     }
 }
 
@@ -212,7 +223,9 @@ impl Arguments {
             LabCommand::Matrix => send_request(&dir, "matrix"),
             LabCommand::Forget => send_request(&dir, "forget"),
             LabCommand::Down => sandbox::down(&dir).map(done),
-            LabCommand::Emulate { nodes, seed, control } => emulator::run(nodes, seed, &control).map(done),
+            LabCommand::Emulate { nodes, seed, control, client } => {
+                emulator::run(Hosts { nodes, has_client: client }, seed, &control).map(done)
+            }
             LabCommand::RedisLoad(load) => load.run().map(done),
             LabCommand::Action(arguments) => send_request(&dir, &arguments.join(" ")),
         }

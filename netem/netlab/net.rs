@@ -1,4 +1,4 @@
-//! The lab's network, which has one network namespace per node. The namespaces are connected by one of two backends:
+//! The lab's network, which has one network namespace per host. The namespaces are connected by one of two backends:
 //! the kernel's netem or the user-space emulator. The nodes' names and addresses do not depend on the backend.
 //!
 //! With the emulator, a node's `eth0` is a TUN device that the emulator holds. With the kernel backend, it is a veth
@@ -14,7 +14,7 @@ use std::time::Duration;
 use crate::actions::Action;
 use crate::control::ControlClient;
 use crate::emulator::Report;
-use crate::groups::NodeSet;
+use crate::groups::{Hosts, NodeSet};
 use crate::{emulator, groups, kernel, shell};
 
 /// Timeout for a request to the emulator.
@@ -24,6 +24,9 @@ const ADDRESS_STEP: usize = 32;
 /// Maximum number of nodes. With more nodes, the emulator's report might not fit into one datagram, and the new address
 /// of a moved node could collide with the address of another node.
 pub(crate) const NODES_MAX: usize = 24;
+/// The error for a parameter that the kernel backend lacks.
+pub(crate) const NEEDS_EMULATOR: &str =
+    "the kernel's netem has no `burst` or `codel`: start the lab with --links emulator";
 
 /// The mechanism that shapes the links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -60,7 +63,7 @@ impl Drop for Process {
 
 /// A lab's network.
 pub(crate) struct Net {
-    nodes: usize,
+    hosts: Hosts,
     links: Links,
     /// Number of times that each node has changed its address.
     moves: Vec<usize>,
@@ -68,7 +71,7 @@ pub(crate) struct Net {
     specs: BTreeMap<(usize, usize), String>,
     /// The drop counter of each node's device when the counters were last reset.
     dropped: Vec<u64>,
-    hosts: PathBuf,
+    hosts_file: PathBuf,
     ipv6: bool,
 }
 
@@ -95,32 +98,31 @@ impl Net {
     ///
     /// # Errors
     /// Fails if a namespace, a device or a file cannot be created.
-    pub(crate) fn new(nodes: usize, backend: Backend, dir: &Path, seed: u64, ipv6: bool) -> Result<Self, String> {
+    pub(crate) fn new(hosts: Hosts, backend: Backend, dir: &Path, seed: u64, ipv6: bool) -> Result<Self, String> {
         let with_path = |error: std::io::Error| format!("{}: {error}", dir.display());
         std::fs::create_dir_all("/run/netns").map_err(with_path)?;
-        let hosts = dir.join("hosts");
-        std::fs::write(&hosts, "").map_err(with_path)?;
-        let hosts_path = hosts.display().to_string();
+        let hosts_file = dir.join("hosts");
+        std::fs::write(&hosts_file, "").map_err(with_path)?;
+        let hosts_path = hosts_file.display().to_string();
         shell::run("mount", &["--bind", &hosts_path, "/etc/hosts"])?;
-        let names: String = (0..nodes).map(|node| format!("netns add {}\n", groups::name(node))).collect();
+        let names: String = (0..hosts.count()).map(|host| format!("netns add {}\n", hosts.name(host))).collect();
         shell::ip(None, &format!("link set lo up\n{names}"))?;
         let links = match backend {
             Backend::Kernel => {
-                kernel::create_links(nodes)?;
+                kernel::create_links(hosts)?;
                 Links::Kernel
             }
-            Backend::Emulator => start_emulator(nodes, seed, dir)?,
+            Backend::Emulator => start_emulator(hosts, seed, dir)?,
         };
-        let (moves, dropped) = (vec![0; nodes], vec![0; nodes]);
+        let (moves, dropped) = (vec![0; hosts.count()], vec![0; hosts.count()]);
         let (cuts, specs) = (BTreeSet::new(), BTreeMap::new());
-        let mut net = Self { nodes, links, moves, cuts, specs, dropped, hosts, ipv6 };
-        (0..nodes).try_for_each(|node| net.assign_addresses(node, None))?;
+        let mut net = Self { hosts, links, moves, cuts, specs, dropped, hosts_file, ipv6 };
+        (0..hosts.count()).try_for_each(|node| net.assign_addresses(node, None))?;
         Ok(net)
     }
 
-    /// Returns the number of nodes.
-    pub(crate) fn nodes(&self) -> usize {
-        self.nodes
+    pub(crate) fn hosts(&self) -> Hosts {
+        self.hosts
     }
 
     /// Returns a node's IPv4 and IPv6 addresses.
@@ -131,7 +133,7 @@ impl Net {
     /// Assigns a node's current addresses to its network device. `before` holds the node's previous addresses, which
     /// are removed.
     fn assign_addresses(&mut self, node: usize, before: Option<[String; 2]>) -> Result<(), String> {
-        let name = groups::name(node);
+        let name = self.hosts.name(node);
         let [ipv4, ipv6] = self.addresses(node);
         let mut lines = String::new();
         // Remove the old addresses first, because deleting a primary address also deletes its secondary addresses.
@@ -142,7 +144,7 @@ impl Net {
         lines += &format!("addr add {ipv4}/24 dev eth0\naddr add {ipv6}/64 dev eth0 nodad\n");
         shell::ip(Some(&name), &lines)?;
         match &self.links {
-            Links::Kernel => kernel::register_addresses(node, self.nodes, &[ipv4, ipv6])?,
+            Links::Kernel => kernel::register_addresses(node, self.hosts, &[ipv4, ipv6])?,
             Links::Emulator { control, .. } => {
                 let mut commands = format!("assign {ipv4} {name}\nassign {ipv6} {name}\n");
                 commands.extend(before.iter().flatten().map(|old| format!("unassign {old}\n")));
@@ -155,11 +157,11 @@ impl Net {
     /// Writes the hosts file that resolves node names.
     fn write_hosts_file(&self) -> Result<(), String> {
         let mut text = String::from("127.0.0.1 localhost\n::1 localhost\n");
-        for node in 0..self.nodes {
+        for node in 0..self.hosts.count() {
             let address = &self.addresses(node)[usize::from(self.ipv6)];
-            writeln!(text, "{address} {}", groups::name(node)).map_err(|error| error.to_string())?;
+            writeln!(text, "{address} {}", self.hosts.name(node)).map_err(|error| error.to_string())?;
         }
-        std::fs::write(&self.hosts, text).map_err(|error| format!("{}: {error}", self.hosts.display()))
+        std::fs::write(&self.hosts_file, text).map_err(|error| format!("{}: {error}", self.hosts_file.display()))
     }
 
     /// Executes an action that concerns links, and ignores all other actions.
@@ -167,6 +169,9 @@ impl Net {
     /// # Errors
     /// Fails if `tc` or the emulator rejects the change.
     pub(crate) fn perform(&mut self, action: &Action) -> Result<(), String> {
+        if matches!(self.links, Links::Kernel) && action.needs_emulator() {
+            return Err(NEEDS_EMULATOR.to_owned());
+        }
         match action {
             Action::Shape(directions) => {
                 let changed = directions.iter().map(|(from, to, spec)| ((*from, *to), spec.clone()));
@@ -187,11 +192,11 @@ impl Net {
 
     fn shape(&self, directions: &BTreeSet<(usize, usize)>) -> Result<(), String> {
         match &self.links {
-            Links::Kernel => kernel::shape(directions, &self.specs, &self.cuts),
+            Links::Kernel => kernel::shape(self.hosts, directions, &self.specs, &self.cuts),
             Links::Emulator { control, .. } => {
                 let command = |direction: &(usize, usize)| {
                     let spec = self.specs.get(direction).map_or("", String::as_str);
-                    link_command("shape", direction) + " " + spec + "\n"
+                    self.link_command("shape", direction) + " " + spec + "\n"
                 };
                 control.call(&directions.iter().map(command).collect::<String>()).map(drop)
             }
@@ -203,11 +208,11 @@ impl Net {
         let before = std::mem::replace(&mut self.cuts, cuts);
         let changed = &before ^ &self.cuts;
         match &self.links {
-            Links::Kernel => kernel::shape(&changed, &self.specs, &self.cuts),
+            Links::Kernel => kernel::shape(self.hosts, &changed, &self.specs, &self.cuts),
             Links::Emulator { control, .. } => {
                 let operation = |direction| if self.cuts.contains(direction) { "cut" } else { "heal" };
                 let commands: String =
-                    changed.iter().map(|direction| link_command(operation(direction), direction) + "\n").collect();
+                    changed.iter().map(|direction| self.link_command(operation(direction), direction) + "\n").collect();
                 if commands.is_empty() { Ok(()) } else { control.call(&commands).map(drop) }
             }
         }
@@ -229,14 +234,16 @@ impl Net {
     /// Describes the addresses, impairments and cuts as text.
     pub(crate) fn show(&self) -> String {
         let mut text = String::new();
-        for node in 0..self.nodes {
-            text += &format!("{} {}\n", groups::name(node), self.addresses(node).join(" "));
+        for node in 0..self.hosts.count() {
+            text += &format!("{} {}\n", self.hosts.name(node), self.addresses(node).join(" "));
         }
         for (direction, spec) in self.specs.iter().filter(|(_, spec)| !spec.is_empty()) {
-            text += &format!("{}\n", link_command("", direction).trim_start().replace(' ', " > ") + ": " + spec);
+            text += &format!("{}\n", self.link_command("", direction).trim_start().replace(' ', " > ") + ": " + spec);
         }
-        let cuts =
-            self.cuts.iter().map(|direction| link_command("", direction).trim_start().replace(' ', " > ") + ": cut\n");
+        let cuts = self
+            .cuts
+            .iter()
+            .map(|direction| self.link_command("", direction).trim_start().replace(' ', " > ") + ": cut\n");
         text.extend(cuts);
         text
     }
@@ -277,14 +284,16 @@ impl Net {
     /// frames.
     fn all_dropped(&self) -> Result<Vec<u64>, String> {
         let count_received = matches!(self.links, Links::Emulator { .. });
-        (0..self.nodes)
-            .map(|node| dropped(node).map(|(sent, received)| sent + if count_received { received } else { 0 }))
+        (0..self.hosts.count())
+            .map(|node| {
+                dropped(&self.hosts.name(node)).map(|(sent, received)| sent + if count_received { received } else { 0 })
+            })
             .collect()
     }
-}
 
-fn link_command(operation: &str, (from, to): &(usize, usize)) -> String {
-    format!("{operation} {} {}", groups::name(*from), groups::name(*to))
+    fn link_command(&self, operation: &str, (from, to): &(usize, usize)) -> String {
+        format!("{operation} {} {}", self.hosts.name(*from), self.hosts.name(*to))
+    }
 }
 
 fn addresses(node: usize, moves: usize) -> [String; 2] {
@@ -293,15 +302,15 @@ fn addresses(node: usize, moves: usize) -> [String; 2] {
 }
 
 /// Returns the numbers of outgoing and incoming packets that a node's device has dropped.
-fn dropped(node: usize) -> Result<(u64, u64), String> {
-    let output = shell::run("ip", &["-n", &groups::name(node), "-s", "-j", "link", "show", "eth0"])?;
+fn dropped(host: &str) -> Result<(u64, u64), String> {
+    let output = shell::run("ip", &["-n", host, "-s", "-j", "link", "show", "eth0"])?;
     let output: serde_json::Value = serde_json::from_str(&output).map_err(|error| error.to_string())?;
     let counter = |side: &str| output[0]["stats64"][side]["dropped"].as_u64();
     counter("tx").zip(counter("rx")).ok_or_else(|| "the output of ip has no drop counters".to_owned())
 }
 
 /// Starts the emulator, with real-time priority if permitted, and moves its devices into the nodes' namespaces.
-fn start_emulator(nodes: usize, seed: u64, dir: &Path) -> Result<Links, String> {
+fn start_emulator(hosts: Hosts, seed: u64, dir: &Path) -> Result<Links, String> {
     let control = dir.join("emulator");
     let executable = std::env::current_exe().map_err(|error| error.to_string())?;
     let mut command = Command::new("chrt");
@@ -310,7 +319,8 @@ fn start_emulator(nodes: usize, seed: u64, dir: &Path) -> Result<Links, String> 
     if shell::run("chrt", &["--fifo", "10", "true"]).is_err() {
         command = Command::new("env");
     }
-    command.arg(executable).args(["emulate", &nodes.to_string(), &seed.to_string()]).arg(&control);
+    command.arg(executable).args(["emulate", &hosts.nodes.to_string(), &seed.to_string()]).arg(&control);
+    command.args(hosts.has_client.then_some("--client"));
     let spawned = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
     let mut process = Process(spawned.map_err(|error| format!("{command:?}: {error}"))?);
     let mut line = String::new();
@@ -320,8 +330,8 @@ fn start_emulator(nodes: usize, seed: u64, dir: &Path) -> Result<Links, String> 
     if line.trim() != "ready" {
         return Err("the emulator failed to start: it needs /dev/net/tun and permission to create devices".to_owned());
     }
-    for node in 0..nodes {
-        let (name, device) = (groups::name(node), emulator::device(node));
+    for node in 0..hosts.count() {
+        let (name, device) = (hosts.name(node), emulator::device(node));
         shell::ip(None, &format!("link set dev {device} netns {name}\n"))?;
         let lines = format!("link set dev {device} name eth0\nlink set dev eth0 addrgenmode none up\nlink set lo up\n");
         shell::ip(Some(&name), &lines)?;

@@ -22,21 +22,25 @@ pub(crate) fn control_socket(dir: &Path) -> PathBuf {
 /// # Errors
 /// Fails if the input is invalid, the lab cannot be started or a scenario step fails.
 pub(crate) fn run(
-    config: &LabConfig,
+    mut config: LabConfig,
     dir: &Path,
     apply: &str,
     node_regions: &[String],
     scenario: Option<&Path>,
 ) -> Result<(), String> {
-    let nodes = config.cluster.nodes;
+    let hosts = config.hosts();
     // Parse the input before starting the lab, so that errors are reported immediately.
-    let first = actions::parse(&format!("apply {apply}"), nodes, node_regions)?;
+    let first = actions::parse(&format!("apply {apply}"), hosts, node_regions)?;
     let steps = scenario.map(|path| {
         let text = std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
-        actions::parse_scenario(&text, nodes, node_regions).map_err(|reason| format!("{}: {reason}", path.display()))
+        actions::parse_scenario(&text, hosts, node_regions).map_err(|reason| format!("{}: {reason}", path.display()))
     });
     let steps = steps.transpose()?;
-    let mut lab = Lab::new(config, dir)?;
+    config.prepare_for(&first)?;
+    for step in steps.iter().flatten() {
+        config.prepare_for(&step.action)?;
+    }
+    let mut lab = Lab::new(&config, dir)?;
     lab.perform(&first)?;
     match steps {
         Some(steps) => play(&mut lab, &steps),
@@ -47,7 +51,7 @@ pub(crate) fn run(
 fn serve(lab: &mut Lab, node_regions: &[String]) -> Result<(), String> {
     let path = control_socket(lab.dir());
     let socket = UnixDatagram::bind(&path).map_err(|error| format!("{}: {error}", path.display()))?;
-    let last = groups::name(lab.net.nodes() - 1);
+    let last = groups::name(lab.net.hosts().nodes - 1);
     print_line(&format!(
         "ready: n1 to {last}. In another terminal, try: netem/lab exec n1 dynamomini status; netem/lab link n1 n2 \
          delay 50ms loss 1%"
@@ -68,12 +72,12 @@ fn serve(lab: &mut Lab, node_regions: &[String]) -> Result<(), String> {
 fn handle_request(lab: &mut Lab, node_regions: &[String], request: &str) -> Result<String, String> {
     match request.trim() {
         "show" => Ok(lab.net.show()),
-        "report" => Ok(lab::format_stats(&lab.net.stats()?)),
+        "report" => Ok(lab::format_stats(&lab.net.stats()?, lab.net.hosts())),
         "report json" => serde_json::to_string(&lab.net.stats()?).map_err(|error| error.to_string()),
         "matrix" => gauge::matrix(lab),
         "forget" => lab.net.reset_counters().map(|()| "ok".to_owned()),
         line => {
-            let action = actions::parse(line, lab.net.nodes(), node_regions)?;
+            let action = actions::parse(line, lab.net.hosts(), node_regions)?;
             lab.perform(&action).map(|()| "ok".to_owned())
         }
     }
@@ -89,7 +93,7 @@ fn play(lab: &mut Lab, steps: &[Step]) -> Result<(), String> {
         lab.perform(&step.action)?;
     }
     let stats = lab.net.stats()?;
-    print_line(&lab::format_stats(&stats));
+    print_line(&lab::format_stats(&stats, lab.net.hosts()));
     if stats.unmodelled == 0 {
         Ok(())
     } else {

@@ -6,9 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::thread::sleep;
 
+use crate::actions::Action;
 use crate::args::CommonArgs;
 use crate::bench::BenchResult;
 use crate::cluster::Storage;
+use crate::groups::Hosts;
 use crate::lab::{LINK_ADAPTATION_TIME, Lab, LabConfig};
 use crate::sandbox::print_line;
 use crate::sweep_report::{Point, Report, Workload};
@@ -28,8 +30,18 @@ pub(crate) struct Args {
     #[arg(long, value_delimiter = ',', default_value = "0,1,3,5,10,20,30", value_parser = parse_loss)]
     losses: Vec<f64>,
     /// Round-trip times, in milliseconds.
-    #[arg(long, alias = "rtts", value_delimiter = ',', default_value = "50", value_parser = parse_rtt)]
+    #[arg(long, alias = "rtts", value_delimiter = ',', default_value = "50", value_parser = parse_positive)]
     rtt: Vec<f64>,
+    /// Lose packets in bursts that last this many milliseconds on average, instead of independently. Uses the emulator.
+    #[arg(long, value_name = "MS", value_parser = parse_positive)]
+    burst: Option<f64>,
+    /// Vary the delay of each direction by up to this many milliseconds, at most half of the round trip. Packets stay
+    /// in order, so under load the mean delay rises.
+    #[arg(long, value_name = "MS", value_parser = parse_positive)]
+    jitter: Option<f64>,
+    /// Use an atomic namespace instead of an ordinary one with last-write-wins.
+    #[arg(long)]
+    atomic: bool,
     /// Operations per second.
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..))]
     rate: u32,
@@ -60,8 +72,8 @@ fn parse_loss(text: &str) -> Result<f64, &'static str> {
     text.parse().ok().filter(|loss| (0.0..=100.0).contains(loss)).ok_or("expected a number from 0 to 100")
 }
 
-fn parse_rtt(text: &str) -> Result<f64, &'static str> {
-    text.parse().ok().filter(|rtt: &f64| rtt.is_finite() && *rtt > 0.0).ok_or("expected a positive number")
+fn parse_positive(text: &str) -> Result<f64, &'static str> {
+    text.parse().ok().filter(|ms: &f64| ms.is_finite() && *ms > 0.0).ok_or("expected a positive number")
 }
 
 impl Args {
@@ -71,7 +83,13 @@ impl Args {
     /// Fails if a lab or benchmark fails, or if the report cannot be written.
     pub(crate) fn run(&self, dir: &Path, name: &str) -> Result<(), String> {
         let mut config = self.common.lab_config(NODES, self.storage)?;
-        config.cluster.settings.insert(0, "namespaces.default.conflict=last-write-wins".to_owned());
+        let kind = if self.atomic { "atomic=true" } else { "conflict=last-write-wins" };
+        config.cluster.settings.insert(0, format!("namespaces.default.{kind}"));
+        for rtt in &self.rtt {
+            for loss in &self.losses {
+                config.prepare_for(&self.links(*rtt, *loss)?)?;
+            }
+        }
         let mut report = Report {
             path: self.out.clone().unwrap_or_else(|| format!("netem-results/{name}.tsv").into()),
             label: self.label.clone(),
@@ -79,6 +97,9 @@ impl Args {
             seconds: self.seconds,
             value_size: self.value_size,
             storage: self.storage.name(),
+            burst_ms: self.burst,
+            jitter_ms: self.jitter,
+            atomic: self.atomic,
             tcp_congestion_control: None,
             points: Vec::new(),
         };
@@ -103,7 +124,7 @@ impl Args {
         let size = self.value_size.to_string();
         let rate = format!("{}/s", self.rate);
         bench::preload(&lab, KEYS, &size)?;
-        set_links(&mut lab, rtt, 0.0)?;
+        lab.perform(&self.links(rtt, 0.0)?)?;
         print_line(&format!("waiting {LINK_ADAPTATION_TIME:?} for the nodes to adapt to a round trip of {rtt} ms"));
         sleep(LINK_ADAPTATION_TIME);
 
@@ -155,7 +176,7 @@ impl Args {
         loss_percent: f64,
         load: impl Fn(&Lab, u32) -> Result<BenchResult, String>,
     ) -> Result<Point, String> {
-        set_links(lab, rtt_ms, loss_percent)?;
+        lab.perform(&self.links(rtt_ms, loss_percent)?)?;
         load(lab, WARM_UP_SECONDS)?;
         lab.net.reset_counters()?;
         let result = load(lab, self.seconds)?;
@@ -175,12 +196,22 @@ impl Args {
         print_line(&point.to_string());
         Ok(point)
     }
-}
 
-fn set_links(lab: &mut Lab, rtt: f64, loss: f64) -> Result<(), String> {
-    let line = format!("apply delay {}ms loss {loss}% limit 20000", rtt / 2.0);
-    lab.perform(&actions::parse(&line, NODES, &[])?)?;
-    Ok(())
+    /// Returns the action that shapes all links for one measurement.
+    fn links(&self, rtt: f64, loss: f64) -> Result<Action, String> {
+        let delay = rtt / 2.0;
+        let jitter = match self.jitter {
+            Some(jitter) if jitter > delay => {
+                return Err(format!("--jitter {jitter} exceeds half of the round trip of {rtt} ms"));
+            }
+            // A link with a rate does not reorder packets.
+            Some(jitter) => format!(" {jitter}ms rate 1gbit"),
+            None => String::new(),
+        };
+        let burst = self.burst.map(|burst| format!(" burst {burst}ms")).unwrap_or_default();
+        let line = format!("apply delay {delay}ms{jitter} loss {loss}%{burst} limit 20000");
+        actions::parse(&line, Hosts::without_client(NODES), &[])
+    }
 }
 
 /// Redis servers that are killed on drop.
@@ -216,4 +247,29 @@ fn start_redis_servers(dir: &Path, is_durable: bool) -> Result<RedisServers, Str
     poll_until(cluster::TIMEOUT, is_replicating)
         .map(|_| servers)
         .ok_or_else(|| "the Redis replicas did not come online".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    #[derive(clap::Parser)]
+    struct Command {
+        #[command(flatten)]
+        sweep: Args,
+    }
+
+    #[test]
+    fn options_shape_the_links() {
+        let spec = |line: &str| match Command::parse_from(line.split(' ')).sweep.links(50.0, 10.0)? {
+            Action::Shape(mut directions) => Ok(directions.remove(0).2),
+            other => Err(format!("{other:?}")),
+        };
+        assert_eq!(spec("sweep").unwrap(), "delay 25ms loss 10% limit 20000");
+        let both = "delay 25ms 5ms rate 1gbit loss 10% burst 2.5ms limit 20000";
+        assert_eq!(spec("sweep --burst 2.5 --jitter 5").unwrap(), both);
+        assert!(spec("sweep --jitter 26").unwrap_err().contains("half of the round trip"));
+    }
 }

@@ -90,6 +90,10 @@ pub(crate) struct Report {
     pub(crate) seconds: u32,
     pub(crate) value_size: u32,
     pub(crate) storage: &'static str,
+    /// The mean duration of a burst of losses, or `None` for independent loss.
+    pub(crate) burst_ms: Option<f64>,
+    pub(crate) jitter_ms: Option<f64>,
+    pub(crate) atomic: bool,
     /// The algorithm that Redis has used, if it was measured.
     pub(crate) tcp_congestion_control: Option<String>,
     pub(crate) points: Vec<Point>,
@@ -140,8 +144,16 @@ impl Report {
         match (workload, &self.tcp_congestion_control) {
             (Workload::Redis, Some(algorithm)) => format!("Redis SET and WAIT 1 (TCP {algorithm})"),
             (Workload::Redis, None) => "Redis SET and WAIT 1".to_owned(),
+            (Workload::Put | Workload::Get, _) if self.atomic => format!("DynamoMini atomic {}", workload.name()),
             (Workload::Put | Workload::Get, _) => format!("DynamoMini {}", workload.name()),
         }
+    }
+
+    /// Describes the loss and the jitter.
+    fn link_description(&self) -> String {
+        let burst = self.burst_ms.map(|ms| format!(", in bursts of {ms} ms")).unwrap_or_default();
+        let jitter = self.jitter_ms.map(|ms| format!(", with a jitter of {ms} ms")).unwrap_or_default();
+        format!("Packet loss in each direction{burst}{jitter}")
     }
 
     /// Returns the points in the order of their round-trip times and losses.
@@ -158,7 +170,7 @@ impl Report {
             format!(
                 "{rate} operations per second for {seconds} s, with values of {value_size} bytes and {storage} storage."
             ),
-            "Latencies are in round trips.\n".to_owned(),
+            format!("{}. Latencies are in round trips.\n", self.link_description()),
             "| Operation | Round trip (ms) | Loss (%) | p50 | p99 | p99.9 | Errors |".to_owned(),
             "|---|--:|--:|--:|--:|--:|--:|".to_owned(),
         ];
@@ -199,7 +211,7 @@ impl Report {
                 Panel { title: format!("Failed operations at {rtt_ms} ms (%)"), lines: errors, is_logarithmic: false },
             ]);
         }
-        plot::panels(&rows, "Packet loss in each direction (%)")
+        plot::panels(&rows, &format!("{} (%)", self.link_description()))
     }
 }
 
@@ -217,6 +229,9 @@ mod tests {
             seconds: 1,
             value_size: 1,
             storage: "memory",
+            burst_ms: None,
+            jitter_ms: None,
+            atomic: false,
             tcp_congestion_control: Some("bbr".to_owned()),
             points: Vec::new(),
         };

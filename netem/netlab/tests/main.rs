@@ -237,11 +237,52 @@ fn sweep_names_tcp_and_writes_its_files() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let arguments = "sweep --what redis --losses 1 --rtt 10 --seconds 1 --rate 20 --storage memory --links emulator";
+    let arguments =
+        "sweep --what redis --losses 1 --rtt 10 --seconds 1 --rate 20 --storage memory --burst 5 --jitter 1";
     let output = netlab_output(dir.path(), &arguments.split(' ').collect::<Vec<_>>());
     assert!(output.contains("| Redis SET and WAIT 1 (TCP "), "{output}");
     let read = |name: &str| std::fs::read_to_string(dir.path().join("netem-results").join(name)).unwrap();
     let report: serde_json::Value = serde_json::from_str(&read("sweep.json")).unwrap();
-    assert!(report["points"][0]["p50_ms"].as_f64().unwrap() >= 10.0, "{report}");
+    assert!(report["points"][0]["p50_ms"].as_f64().unwrap() >= 8.0, "{report}");
+    assert!(output.contains("in bursts of 5 ms, with a jitter of 1 ms"), "{output}");
     assert!(read("sweep.svg").contains("<polyline"));
+}
+
+#[test]
+fn client_host_has_its_own_links() {
+    if !can_create_lab() {
+        return;
+    }
+    let lab = RunningLab::new(&["2", "--client", "--links", "emulator", "--storage", "memory"]);
+    lab.run("partition halves");
+    assert_eq!(lab.run("matrix"), "101\n011\n111\n");
+    lab.run("heal");
+
+    // The upload arrives only if the marked packets have valid checksums.
+    lab.run("link client all one-way delay 5ms rate 2mbit codel ecn");
+    std::fs::write(lab.dir.path().join("value"), vec![7; 300_000]).unwrap();
+    lab.run("exec client dynamomini set key --file value --timeout 60s");
+    let report: serde_json::Value = serde_json::from_str(&lab.run("report --json")).unwrap();
+    let links = report["emulator"]["ways"].as_array().unwrap();
+    assert!(links.iter().any(|link| link["from"] == 2 && link["counts"]["marked"] != 0), "{report}");
+    assert!(lab.run("report").contains("marked by CoDel"));
+    assert!(lab.run("show").contains("client > n1: delay 5ms"));
+}
+
+#[test]
+fn redis_of_a_node_is_killed_and_started() {
+    if !can_create_lab() {
+        return;
+    }
+    let lab = RunningLab::new(&["2", "--links", "emulator", "--storage", "redis"]);
+    let succeeds = |arguments: &str| {
+        netlab(lab.dir.path(), &arguments.split(' ').collect::<Vec<_>>()).output().unwrap().status.success()
+    };
+    assert!(!succeeds("start-redis n2"));
+    lab.run("kill-redis n2");
+    assert!(!succeeds("exec n2 redis-cli ping") && succeeds("exec n1 redis-cli ping"));
+    assert!(!succeeds("kill-redis n2") && !succeeds("start n2"), "only the Redis server has stopped");
+
+    lab.run("start-redis n2");
+    wait_until("the node uses its Redis server again", || succeeds("exec n1 dynamomini set key value -w all"));
 }
