@@ -2,9 +2,35 @@
 //! namespace, and all namespaces share one bridge. No data is written.
 //!
 //! Without arguments, this is a test with six nodes: one is killed and restarted, one is disconnected, and then all
-//! links lose 30% of their packets. With `run`, it runs the named scenarios and prints measurements (see
-//! `netem/test/README.md`).
+//! links lose 30% of their packets. With `run`, it runs the named scenarios and prints measurements:
 //!
+//! ```sh
+//! cargo test --release --test membership -- run                # all scenarios, with 16 nodes
+//! cargo test --release --test membership -- run kill loss --members 32 --rounds 10 --loss 40 --seconds 300
+//! cargo test --release --test membership -- run kill --serf    # the same with Debian's serf package
+//! ```
+//!
+//! `--logs DIRECTORY` keeps the members' logs, and `--program PATH` tests another build. Pass node settings as
+//! environment variables, such as `DYNAMOMINI_TIMEOUTS_IDLE_MS`.
+//!
+//! | Scenario | Description |
+//! |---|---|
+//! | `join` | All other members start at once, with the first member as their seed. |
+//! | `kill` | One member is killed and restarted, with an empty disk in every other round. |
+//! | `silent` | One member is silently disconnected, and reconnected 8 s after all others have noticed. |
+//! | `restart` | All members are killed and restarted at once. |
+//! | `loss` | Every path loses the same share of packets in each direction: at 40%, only 36% of round trips succeed. |
+//! | `sick` | A quarter of the members repeatedly pause for 8 s and run for 50 ms. |
+//! | `halves` | The cluster is partitioned into halves, and then healed. |
+//! | `oneway` | All packets from one member to one other member are dropped. |
+//! | `idle` | Nothing happens; measures CPU time, traffic and memory. |
+//! | `dead` | Like `idle`, while one member stays down. |
+//!
+//! Times are taken when the test reads the members' log lines. After each scenario, the test prints the machine's load
+//! and the worst delay of a 10 ms timer. If that delay approaches 100 ms, the results reflect the machine more than the
+//! protocol.
+//!
+//! The test needs root and the packages `util-linux`, `iproute2`, `nftables` and `procps`, and is skipped without them.
 //! Everything runs in network, PID and mount namespaces that disappear when this process exits for any reason, so there
 //! is nothing to clean up.
 #![allow(clippy::disallowed_methods, clippy::print_stdout, clippy::print_stderr, missing_docs)]
