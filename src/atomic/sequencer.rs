@@ -3,6 +3,7 @@
 //! [`Sequencer::run_batch`] is the protocol step. The owners [elect](super::election) one sequencer, but safety does not
 //! depend on that: if two of them compete, the register lets one batch succeed, and the other one runs again.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,6 +50,8 @@ use crate::{before_images, leases, limits, notifications, register};
 /// batch carries them along, which is cheaper than a second round of messages for each small batch.
 const APPLY_BYTES: usize = 12 * 1024;
 const APPLY_DELAY: Duration = Duration::from_millis(50);
+/// The number of tasks that store changes at once. With only one, a lost packet would let the register fill up.
+const APPLY_TASKS_MAX: usize = 4;
 /// A register above this size is rewritten once its changes are stored, because every read-only batch reads it.
 const IDLE_REGISTER_BYTES_MAX: usize = 16 * 1024;
 /// Unless another batch does that, it waits for this many times the duration of the latest batch, and at most for
@@ -87,6 +90,12 @@ struct Unapplied {
     due: Instant,
 }
 
+/// A task that stores the register's changes up to a number, except for those of earlier tasks.
+struct Applying {
+    number: u64,
+    result: oneshot::Receiver<Result<Applied, ServeError>>,
+}
+
 /// Changes that a majority has stored as records.
 struct Applied {
     changes: Changes,
@@ -117,8 +126,8 @@ pub(super) struct Sequencer {
     /// The record to which the register in `draft` refers.
     staged: Option<Arc<StagedRecord>>,
     stager: Stager,
-    /// The result of the task that is storing changes as records.
-    applying: Option<oneshot::Receiver<Result<Applied, ServeError>>>,
+    /// The tasks that are storing changes as records, oldest first. Changes leave the register in that order.
+    applying: VecDeque<Applying>,
     completeness: Arc<Completeness>,
     /// Whether the register should be rewritten once it has no changes.
     is_bloated: bool,
@@ -159,7 +168,7 @@ impl Sequencer {
             unapplied: None,
             staged: None,
             stager: Stager::default(),
-            applying: None,
+            applying: VecDeque::new(),
             completeness: Arc::new(completeness),
             is_bloated: false,
             conflicts: 0,
@@ -194,7 +203,7 @@ impl Sequencer {
                 has_work = false;
             }
             self.runner.waiters.parking.report_ended();
-            if self.applying.as_ref().is_some_and(|applying| !applying.is_empty()) {
+            while self.applying.front().is_some_and(|applying| !applying.result.is_empty()) {
                 self.finish_applying_or_log().await;
             }
             self.apply_if_due(now);
@@ -207,14 +216,14 @@ impl Sequencer {
 
             let idle_at = last_batch + if awaited.is_some() { limits::DEADLINE_MAX } else { IDLE_TIMEOUT };
             let transfer = OptionFuture::from(awaited.as_deref().map(StagedRecord::stored));
-            let apply_at = self.unapplied.as_ref().filter(|_| self.applying.is_none()).map(|unapplied| unapplied.due);
+            let apply_at = self.unapplied.as_ref().filter(|_| self.can_start_applying()).map(|unapplied| unapplied.due);
             tokio::select! {
                 biased;
                 request = inbox.recv() => match request {
                     Some(request) => self.runner.push(request, Instant::now()),
                     None => return,
                 },
-                () = self.finish_applying_or_log(), if self.applying.is_some() => {}
+                () = self.finish_applying_or_log(), if !self.applying.is_empty() => {}
                 Some(_) = transfer => {}
                 () = sleep(key_expires_in.unwrap_or(IDLE_TIMEOUT)), if key_expires_in.is_some() => {}
                 () = sleep_until(shrink_at), if self.should_shrink() => {}
@@ -243,7 +252,7 @@ impl Sequencer {
             // Without the register, nothing is known about the other keys.
             self.context = None;
             self.unapplied = None;
-            self.applying = None;
+            self.applying.clear();
             self.is_bloated = false;
         }
         match result {
@@ -294,7 +303,7 @@ impl Sequencer {
     /// Fails with [`ServeError::Condition`] if another sequencer has changed the register.
     async fn run_batch(&mut self, inbox: &mpsc::Receiver<Request>) -> Result<Ending, ServeError> {
         debug_assert!(
-            self.context.is_some() || self.unapplied.is_none() && self.applying.is_none(),
+            self.context.is_some() || self.unapplied.is_none() && self.applying.is_empty(),
             "only the changes of a known register are stored as records"
         );
         let coordinator = self.coordinator.clone();
@@ -361,7 +370,7 @@ impl Sequencer {
             self.is_bloated = false;
             if self.draft.is_changed() {
                 self.unapplied = None;
-                self.applying = None;
+                self.applying.clear();
                 return self.confirm(&storage).await.map(|_| Ending::Committed);
             }
         }
@@ -507,11 +516,11 @@ impl Sequencer {
             staged.is_some() && draft.register.reference.is_some()
                 || exceeds_register(storage, draft.register.carried_bytes())
         };
-        if is_crowded(&self.draft) {
+        while is_crowded(&self.draft) && !self.applying.is_empty() {
             self.finish_applying_or_log().await;
-            if is_crowded(&self.draft) {
-                self.flush(storage).await?;
-            }
+        }
+        if is_crowded(&self.draft) {
+            self.flush(storage).await?;
         }
         if !self.draft.batch.header.snapshots.is_empty() {
             Box::pin(before_images::store(storage, &mut self.draft, self.coordinator.timeouts.replica)).await?;
@@ -754,25 +763,34 @@ impl Sequencer {
         Ok(())
     }
 
+    /// Checks whether another task may store changes. The changes of a staged record need a task that has all others too.
+    fn can_start_applying(&self) -> bool {
+        self.applying.is_empty() || self.applying.len() < APPLY_TASKS_MAX && self.staged.is_none()
+    }
+
+    /// Returns the changes of the register that no task is storing.
+    fn waiting_changes(&self) -> impl Iterator<Item = (&Bytes, &Entry)> {
+        let started = self.applying.back().map(|applying| applying.number);
+        self.draft.register.unapplied.iter().filter(move |(_, entry)| Some(entry.version) > started)
+    }
+
     /// Starts storing the register's changes as records in the background, if they are due.
     fn apply_if_due(&mut self, now: Instant) {
-        if self.applying.is_some() {
-            return;
-        }
-        let is_large = self.draft.register.unapplied.bytes() >= Knob::RegisterSize.size(APPLY_BYTES);
-        if let Some(unapplied) = self.unapplied.take_if(|unapplied| is_large || unapplied.due <= now) {
+        let Some(Unapplied { due, .. }) = self.unapplied.as_ref().filter(|_| self.can_start_applying()) else { return };
+        let bytes = || self.waiting_changes().map(|(key, entry)| register::size(key, entry)).sum::<usize>();
+        let is_due = *due <= now || bytes() >= Knob::RegisterSize.size(APPLY_BYTES);
+        if let Some(unapplied) = self.unapplied.take_if(|_| is_due) {
             self.start_applying(unapplied.guard);
         }
     }
 
     fn start_applying(&mut self, work: WorkGuard) {
-        debug_assert!(self.applying.is_none(), "one task at a time stores changes");
-        let changes: Changes =
-            self.draft.register.unapplied.iter().map(|(key, entry)| (key.clone(), entry.clone())).collect();
+        debug_assert!(self.can_start_applying());
+        let changes: Changes = self.waiting_changes().map(|(key, entry)| (key.clone(), entry.clone())).collect();
         if changes.is_empty() {
             return;
         }
-        let (sender, applying) = oneshot::channel();
+        let (sender, result) = oneshot::channel();
         let (ack_sender, local_ack) = mpsc::channel(1);
         let storage = Storage::open(&self.coordinator, &self.place, work, Instant::now());
         let storage = storage.map(|storage| storage.with_local_ack(ack_sender));
@@ -785,20 +803,21 @@ impl Sequencer {
             };
             drop(sender.send(applied.map(|()| Applied { changes, local_ack })));
         });
-        self.applying = Some(applying);
+        self.applying.push_back(Applying { number: self.draft.register.header.number, result });
     }
 
-    /// Waits until the changes that are being stored have reached a majority. This is cancel safe.
+    /// Waits until the changes of the oldest task have reached a majority. This is cancel safe.
     async fn finish_applying(&mut self) -> Result<(), ServeError> {
-        let Some(applying) = &mut self.applying else { return Ok(()) };
-        let applied = applying.await;
-        self.applying = None;
-        let Applied { changes: applied, local_ack } =
-            applied.map_err(|_| ServeError::Unavailable(stopped_midway().to_string().into()))??;
+        let Some(applying) = self.applying.front_mut() else { return Ok(()) };
+        let result = (&mut applying.result).await;
+        self.applying.pop_front();
+        let result = result.unwrap_or_else(|_| Err(ServeError::Unavailable(stopped_midway().to_string().into())));
+        // After a failure, the next task stores all changes again.
+        let Applied { changes: applied, local_ack } = result.inspect_err(|_| self.applying.clear())?;
         self.completeness.on_applied(local_ack);
         let draft = &mut self.draft;
         draft.mark_applied(&applied);
-        // The task stored all changes that the register had when it started. They include the whole staged record,
+        // All changes that the register had when the task started are now stored. They include the whole staged record,
         // unless that record was chosen later, in which case all applied changes have lower numbers.
         if draft
             .register
@@ -820,7 +839,9 @@ impl Sequencer {
 
     /// Stores the register's changes as records.
     async fn flush(&mut self, storage: &Storage) -> Result<(), ServeError> {
-        self.finish_applying_or_log().await;
+        while !self.applying.is_empty() {
+            self.finish_applying_or_log().await;
+        }
         if self.draft.register.unapplied.is_empty() {
             return Ok(());
         }
