@@ -1,4 +1,4 @@
-//! The notifications that a batch publishes once it has committed. `docs/design/pubsub.md` explains their order.
+//! The notifications that a batch publishes once it has committed. `node::pubsub` restores their order.
 //!
 //! This is a transactional outbox. The batch writes its notifications into one internal record, so the next sequencer can
 //! publish them again if this one fails before it knows the outcome.

@@ -1,4 +1,4 @@
-//! Coordinates a page of an ordered range (see `docs/design/ranges.md`).
+//! Coordinates a page of an ordered range.
 //!
 //! Each owner gets one request for all the partitions whose quorum it is part of, and returns its first records of the
 //! range. Their responses cover the range up to the earliest point at which one of them has stopped. Up to there, the

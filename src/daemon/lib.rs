@@ -60,7 +60,7 @@ use crate::startup::{STATUS_READY, ShutdownRequested, Startup, TransientError, n
 const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(60);
 
 /// The number of runtime threads per write loop. A loop and its commits, which alternate, take over a quarter of the
-/// CPU time of a put (see "Using many cores" in `docs/design/requests.md`).
+/// CPU time of a put (see "Performance" in `docs/design/requests.md`).
 const THREADS_PER_WRITE_LOOP: usize = 4;
 
 /// The time allowed for closing the storage engine, in addition to `timeouts.shutdown_ms`.

@@ -1,7 +1,13 @@
 //! Keeps caches within their quotas, and shrinks them when this node runs short of memory or disk space.
 //!
-//! An eviction is a delete on the condition that the key is unchanged. Consensus orders it like any other write, and its
-//! tombstone hides every older value.
+//! An eviction is a delete on the condition that the key is unchanged. Consensus orders it like any other write, and
+//! its tombstone hides every older value. Dropping the record without a tombstone would be cheaper, but a replica that
+//! has missed the latest write could then bring back an older value.
+//!
+//! | cause | who evicts |
+//! |---|---|
+//! | a quota | the first healthy owner of each partition; in an atomic namespace, one owner for all partitions |
+//! | a shortage of memory or disk space | the node that is short, from any partition that it owns |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;

@@ -1,4 +1,7 @@
-//! The background work behind quotas and eviction (see `docs/design/quotas.md`).
+//! The background work behind quotas and eviction.
+//!
+//! Each node adds up the summaries of the partitions that it owns. Keys are spread evenly, so it extrapolates the usage
+//! of a namespace from those partitions, and nodes exchange no counts.
 //!
 //! - `count` rebuilds the summaries from which the usage of a namespace is read.
 //! - `evict` decides how many keys a cache must lose, and deletes them.

@@ -1,6 +1,6 @@
 //! Recovers the catalog of a node that may have lost its data directory. Such a node does not know which member is out of
 //! date, and that member may not know either. The node therefore exchanges no records until it has the catalog of another
-//! member. See `docs/design/absent-members.md`.
+//! member. See `docs/design/tombstones.md`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Changes the catalog's entry for the member that is out of date. See `docs/design/absent-members.md`.
+//! Changes the catalog's entry for the member that is out of date. See `docs/design/tombstones.md`.
 //!
 //! 1. The other members record that a member is *absent*, and collect garbage without it.
 //! 2. The member learns of that when it is back. It stops serving reads, and records that it is *returning* as soon

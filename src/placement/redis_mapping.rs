@@ -1,4 +1,7 @@
 //! The namespace that a cluster has chosen for Redis database 0.
+//!
+//! The choice is stored with the data. It cannot be a default of the configuration, because an upgrade or a new host
+//! would then hide keys.
 
 use dynamomini_model::types::Namespace;
 use serde::{Deserialize, Serialize};

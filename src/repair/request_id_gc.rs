@@ -11,6 +11,10 @@
 //! 4. Wait until this node has received every record that the other owners held after step 3. Merging discards the
 //!    duplicates, and from then on the records themselves show that the duplicates are superseded.
 //!
+//! A round of garbage collection would not prove this, because it compares the replicas before it waits. That suffices
+//! for a tombstone, which every owner has. Request IDs are not replicated, so an owner without the ID stores a late
+//! duplicate, which only a later comparison removes.
+//!
 //! A member that is down blocks this process for as long as it blocks garbage collection. Once it is out of date, its
 //! duplicates no longer matter, because it discards them when it returns.
 

@@ -1,4 +1,4 @@
-//! The acceptor's state for per-key consensus, and its voting rules (see `docs/design/consensus.md`).
+//! The acceptor's state for per-key consensus, and its voting rules (see `docs/design/requests.md`).
 //!
 //! The accepted proposal of a key is its stored record, so only promises are kept here. A promise is removed as soon as
 //! a proposal with at least its ballot is stored.

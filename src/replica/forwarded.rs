@@ -1,5 +1,5 @@
-//! An acceptor's memory of forwarded operations, which lets a node repeat one at another owner. See "Forwarding" in
-//! `docs/design/consensus.md`.
+//! An acceptor's memory of forwarded operations, which lets a node repeat one at another owner. See "Deduplication" in
+//! `docs/design/requests.md`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

@@ -1,5 +1,8 @@
 //! A write loop: takes the queued operations of one shard, reads the affected records, plans the changes in memory
 //! ([`batch`]) and commits them as one atomic batch.
+//!
+//! A loop never pauses to collect a larger batch. The messages of busy coordinators are large already, so a pause would
+//! only leave cores idle.
 
 use std::mem::take;
 use std::sync::Arc;

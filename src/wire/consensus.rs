@@ -1,4 +1,4 @@
-//! The messages of per-key consensus (see `docs/design/consensus.md`).
+//! The messages of per-key consensus (see `docs/design/requests.md`).
 
 use dynamomini_model::types::{Condition, Namespace};
 use dynamomini_model::version::{Ballot, RequestId};

@@ -1,4 +1,4 @@
-//! The messages of ordered ranges (see `docs/design/ranges.md`).
+//! The messages of ordered ranges (see `coordinator::range`).
 
 use bytes::Bytes;
 use dynamomini_common::limits;

@@ -1,4 +1,4 @@
-//! The messages that carry a write to another site, and the lag of that site (see `docs/design/sites.md`).
+//! The messages that carry a write to another site, and the lag of that site (see `docs/design/ownership.md`).
 
 use dynamomini_model::types::{NodeId, Site, TraceId};
 use dynamomini_model::version::{Ballot, Context, Dot};

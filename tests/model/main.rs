@@ -1,4 +1,4 @@
-//! A model of the per-key consensus protocol (`docs/design/consensus.md`) for the `stateright` model checker.
+//! A model of the per-key consensus protocol (`docs/design/requests.md`) for the `stateright` model checker.
 //!
 //! The model has one key and three owners, and shares no code with the store. It does not cover ownership changes,
 //! batches, tombstones or corrupt records. Run `cargo test -p consensus-model -- --nocapture` to see the state counts.

@@ -2,7 +2,10 @@
 //!
 //! An owner that is cut off may hold a duplicate of a retried write. The duplicate has its own dot, so it looks like a
 //! concurrent write. Only its request ID tells the difference, and only the owners that stored a later write know
-//! whether it has been replaced. A coordinator asks them in the same way (see `docs/design/deduplication.md`).
+//! whether it has been replaced. A coordinator asks them in the same way (see `docs/design/requests.md`).
+//!
+//! In a last-write-wins namespace, a session does not recognize duplicates. It can return the duplicate on an owner
+//! that is cut off, as a read with R = 1 can.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The proposer of per-key consensus. `docs/design/consensus.md` describes the protocol.
+//! The proposer of per-key consensus. `docs/design/requests.md` describes the protocol.
 //!
 //! An operation takes this path:
 //!

@@ -1,7 +1,7 @@
 //! Decides which requests may pass between the member that is out of date and the others.
 //!
 //! That member may hold values whose tombstones the others have collected. None of its records and votes may therefore
-//! reach them, whether in a request or in a response. See `docs/design/absent-members.md`.
+//! reach them, whether in a request or in a response. See `docs/design/tombstones.md`.
 
 use dynamomini_model::types::NodeId;
 use dynamomini_placement::catalog::{Catalog, OutOfDate};

@@ -301,6 +301,7 @@ pub enum Consistency {
     Count(u8),
 }
 
+// The per-site levels are constants instead of variants, because programs match this enum exhaustively.
 impl Consistency {
     /// More than half of the replicas in the coordinator's site.
     pub const LOCAL_QUORUM: Self = Self::Count(u8::MAX);

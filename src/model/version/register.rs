@@ -1,4 +1,4 @@
-//! The consensus register inside a record (see `docs/design/consensus.md`).
+//! The consensus register inside a record (see `docs/design/requests.md`).
 //!
 //! A *proposal* is an ordinary [`Version`] whose dot has the reserved actor [`Actor::REGISTER`] and the ballot as its
 //! counter. A context that covers one ballot covers all lower ones, so [`Siblings::merge`] keeps the proposal with the

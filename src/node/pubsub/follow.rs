@@ -1,6 +1,16 @@
 //! Reads the pub/sub logs of all other nodes while this node has subscribers. Reading a node's log by repeated long
 //! polls is called *following* that node. Whenever the subscribers may have missed a message, the gap is
 //! counted, and they are disconnected if the operator has asked for that.
+//!
+//! By default, a gap disconnects the subscribers only if a loss is likely, because many subscriber programs exit then,
+//! and most nodes that crash have published nothing:
+//!
+//! | gap | a loss is likely |
+//! |---|---|
+//! | a peer has not replied for a few seconds | no |
+//! | a peer has not replied for longer than it keeps messages, but gossip finds it running | yes |
+//! | a peer cannot continue from the cursor | if it reports freed messages |
+//! | a peer is removed before the end of its log was read | no |
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,7 @@
-//! Carries pub/sub messages between nodes. `docs/design/pubsub.md` explains the protocol.
+//! Carries pub/sub messages between nodes. A subscriber receives every message unless its node reports a *gap*. A
+//! sender cannot keep that promise, because it may crash before it reports a lost message. The receiving node therefore
+//! holds both the cursor and the timer, as a Kafka consumer does. Repeating a poll is harmless, so a lost connection
+//! causes neither a gap nor a duplicate.
 //!
 //! When a client publishes a message, its node appends the message to an in-memory log (module `log`). A node that has
 //! subscribers reads the logs of all other nodes (module `follow`), and is called a *follower* of those nodes. The

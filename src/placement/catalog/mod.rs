@@ -2,7 +2,7 @@
 //!
 //! The catalog has no agreement protocol of its own, and reuses the protocol of the layout. A [`CatalogChange`] yields
 //! a [`Proposal`], which consists of the next layout version and the new catalog. The members vote on this proposal as
-//! they do on any other layout change. `docs/design/catalog.md` describes the design.
+//! they do on any other layout change. `docs/design/ownership.md` describes the design.
 
 mod change;
 mod choices;
@@ -53,7 +53,7 @@ pub struct Catalog {
     pub choices: Choices,
 }
 
-/// A member that may have missed a garbage collection (see `docs/design/absent-members.md`).
+/// A member that may have missed a garbage collection (see `docs/design/tombstones.md`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutOfDate {
     /// The member.

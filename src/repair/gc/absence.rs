@@ -1,8 +1,12 @@
 //! The conditions under which a member that is down may be recorded as out of date, so that the rounds continue without
-//! it. `docs/design/absent-members.md` explains why they are sufficient. A member whose storage is down counts as down.
+//! it. `docs/design/tombstones.md` explains why they are sufficient. A member whose storage is down counts as down.
 //!
 //! The member discards its records when it returns. Every write that a quorum has acknowledged must therefore be stored
 //! elsewhere too, including the writes that the member may be serving behind a network partition.
+//!
+//! A member whose storage is down still passes its clients' writes to the other owners, but stores none of them, so
+//! they do not weaken the conditions. If its store works after all, the case is that of a member that reconnects just
+//! before it is recorded: the quorum includes another node, and the witnesses synchronize once more.
 
 use std::time::Duration;
 

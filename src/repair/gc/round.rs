@@ -19,7 +19,7 @@
 //! The round is aborted if a member is down, restarts or changes its cluster view. If only some owners purge a tree,
 //! anti-entropy copies the tombstones back to them, which is harmless.
 //!
-//! The member that the catalog records as absent takes no part (see `docs/design/absent-members.md`).
+//! The member that the catalog records as absent takes no part (see `docs/design/tombstones.md`).
 //!
 //! This module reaches the members only through [`Members`], which the tests implement with a model.
 

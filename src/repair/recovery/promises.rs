@@ -1,4 +1,4 @@
-//! Recovery from forgotten consensus promises (see `docs/design/consensus.md`).
+//! Recovery from forgotten consensus promises (see `docs/design/requests.md`).
 //!
 //! A node that has restarted does not know which ballots it has promised, so it cannot confirm an older proposal for
 //! which it has not voted. To recover, the node makes the other owners reject those ballots (fencing) and then synchronizes its

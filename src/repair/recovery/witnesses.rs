@@ -1,7 +1,7 @@
 //! Lets a member that returns from a long absence catch up while another owner is down.
 //!
 //! A *witness* is an owner whose store has every write that the member has helped to acknowledge. The member has lost
-//! nothing else, so one witness for each tree is enough. See `docs/design/absent-members.md`.
+//! nothing else, so one witness for each tree is enough. See `docs/design/tombstones.md`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,7 +2,14 @@
 //!
 //! The write loops update the summaries with [`Summaries::begin`] and [`Summaries::end`], and
 //! [`Replica::summarize`](crate::Replica::summarize) rebuilds them from the record headers. `DBSIZE`, quotas, eviction,
-//! the stripping of expired values, keyspace events and the capacity checks read them. See `docs/design/summaries.md`.
+//! the stripping of expired values, keyspace events and the capacity checks read them.
+//!
+//! Summaries exist only in memory. Two invariants hold:
+//!
+//! - Every change of a record passes through a write loop, so a summary that was exact stays exact. The exceptions are
+//!   a new storage epoch, a write with an unknown outcome and a corrupt record, each of which causes a rebuild.
+//! - No reader depends on a summary for safety. Replicas must agree on a count, the sequencer decides whether a key has
+//!   expired, and a write loop checks a record before it strips it.
 //!
 //! Start with `partition` (one summary), then read this file (all summaries of a replica) and `walk` (the rebuild).
 

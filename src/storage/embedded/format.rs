@@ -1,5 +1,5 @@
 //! The encoding of log files. A file starts with a file head, which is followed by frames. Each frame holds one batch
-//! of writes. `docs/design/stored-form.md` has the byte layout.
+//! of writes. `docs/design/file-formats.md` has the byte layout.
 //!
 //! This module does no I/O. Decoding terminates without a panic on any input.
 

@@ -1,8 +1,17 @@
 //! The embedded engine: an append-only log in reusable files, with an in-memory index of all keys.
 //!
 //! Each batch becomes one frame. The frame is appended to the newest file, synced if [`Durability`] requires it, and
-//! only then applied to the index. When there is enough garbage, each batch also copies live records out of an older file,
-//! until that file can be reused. `docs/design/stored-form.md` explains the design and the format.
+//! only then applied to the index. When there is enough garbage, each batch also copies live records out of an older
+//! file, until that file can be reused. `docs/design/file-formats.md` describes the files.
+//!
+//! A node overwrites small records at random keys, and by default each batch must be on disk before it is acknowledged.
+//! An LSM tree would rewrite every record several times, and that I/O would delay the syncs that writes wait for. The
+//! log avoids this, at the cost of keeping every key in memory. The index also holds each record's header, so an
+//! overwrite need not read the old value. Background work holds the locks only for steps whose size does not depend on
+//! the size of the store.
+//!
+//! The log uses the page cache, because `O_DIRECT` barely shortens a sync and would send reads of recent values to the
+//! disk. Frames are not aligned to pages, because the padding would take space and would have to be cleaned.
 //!
 //! | module | purpose |
 //! |---|---|

@@ -11,6 +11,9 @@
 //! | deletes whose tombstones are larger than the deleted records, and removals that store values | what the cleaner needs, and half of the headroom |
 //! | other deletes, and updates of system records | what the cleaner needs, and a quarter of the headroom; nothing if cleaning cannot help |
 //! | the cleaner, which then starts with the oldest file | nothing |
+//!
+//! On a full disk, freeing recently written records therefore takes one pass over the log. Preallocation reserves
+//! nothing on a copy-on-write file system or a thinly provisioned volume, where a full disk may reject deletes too.
 
 use std::cmp::Reverse;
 

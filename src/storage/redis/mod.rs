@@ -5,6 +5,9 @@
 //! never looks like missing keys: the engine renews the epoch and the caller retries. The same holds for evicted
 //! records.
 //!
+//! A quorum hides a slow server from the other nodes, but not from its own. A coordinator stores a put there first, so
+//! the put waits until the server responds or the client hedges to another owner.
+//!
 //! | module | purpose |
 //! |---|---|
 //! | `open`, `server`, `durability` | startup, and validation of the server's configuration |

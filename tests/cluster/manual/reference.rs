@@ -81,7 +81,7 @@ async fn metrics_and_findings() {
 
     for (metric, page) in [
         ("dynamomini_findings", "docs/operations/monitoring.md"),
-        ("dynamomini_job_working", "docs/design/overview.md"),
+        ("dynamomini_job_working", "docs/reference/metrics.md"),
     ] {
         let page = Page::read(page);
         let series = &families[metric].samples;

@@ -1,5 +1,5 @@
 //! The swarm simulation (Groce et al., "Swarm Testing", ISSTA 2012). Each seed selects a random subset of features,
-//! settings and faults, and general checkers judge the run. `docs/design/simulation.md` says what they check.
+//! settings and faults, and general checkers judge the run. `docs/design/testing.md` says what they check.
 //!
 //! | Modules | Purpose |
 //! |---|---|

@@ -10,6 +10,8 @@
 //! A node performs a handshake with each newly connected peer. It repeats the handshake when the keyring changes, when
 //! a certificate is missing, and periodically. Seeds are resolved and contacted for as long as the node runs. A seed
 //! address is skipped while the node is already connected to the member at that address.
+//!
+//! Gossip needs the certificates of all members, so connecting to them lazily would not make a cluster form faster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

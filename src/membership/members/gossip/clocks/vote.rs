@@ -3,6 +3,14 @@
 //!
 //! The vote is a fault-tolerant average in the manner of Lundelius and Lynch ("A New Fault-Tolerant Algorithm for Clock
 //! Synchronization", 1984): it discards a minority of the readings at each end, and the rest bound the time.
+//!
+//! | known clocks, including the host's | bounds |
+//! |---|---|
+//! | a majority is within 10 ms of the host's | the host's clock |
+//! | otherwise, three or more | the median, or the middle two of an even number |
+//! | two that differ | those two clocks |
+//! | only the host's, among three or more members | none: no key expires, and writes with a TTL fail |
+//! | only the host's, among one or two members | the host's clock |
 
 use std::collections::BTreeMap;
 
