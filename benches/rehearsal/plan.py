@@ -54,7 +54,7 @@ class Plan:
         return max(1, self.count(SESSIONS) * SESSION_BYTES // DATA_TO_VALUE_CACHE_RATIO // MIB)
 
     def memory_limit_mib(self) -> int:
-        """Returns the memory that docs/operations/deployment.md prescribes for a node that stores every key."""
+        """Returns the memory that docs/operations/sizing.md prescribes for a node that stores every key."""
         # A cache entry or a page of a collection holds about 1 kB. A job or an event takes about 100 bytes of pages.
         cache_keys = sum(self.quota(namespace) for namespace in CACHE_QUOTAS) / 1000
         queue_pages = self.count(BACKLOG + sum(LARGE_TRIMS) + EVENTS) / 10

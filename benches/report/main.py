@@ -1,4 +1,4 @@
-"""Runs the benchmarks on a release build, and writes their figures to docs/reference/benchmarks.md and README.md.
+"""Runs the benchmarks on a release build, and writes their figures to the pages in `DOCUMENTS`.
 
 It needs root, Redis, iproute2, nftables, strace, Node.js with npm, and an idle machine. The two rehearsals take half
 an hour, and the other sections about 25 minutes. Results are kept in target/benchmarks for each commit of the program, so
@@ -30,7 +30,7 @@ from plots import PLOTS
 from processes import TARGET, output
 from table import Table, row_with, to_markdown
 
-DOCUMENTS = [Path("docs/reference/benchmarks.md"), Path("README.md")]
+DOCUMENTS = [Path("docs/reference/benchmarks.md"), Path("benches/README.md"), Path("README.md")]
 # The files from which the program is built.
 SOURCES = ["src", "build.rs", "Cargo.toml", "Cargo.lock"]
 BLOCK = re.compile(r"(<!-- benchmark: ([a-z-]+) -->\n).*?(<!-- end of benchmark -->)", re.DOTALL)
@@ -175,7 +175,7 @@ def main() -> None:
         print(f"== {name} took {time.monotonic() - began:.0f} s", file=sys.stderr)
 
     publish(describe_run(program, commit), {path.stem: json.loads(path.read_text()) for path in results.glob("*.json")})
-    print(f"updated {' and '.join(map(str, DOCUMENTS))}", file=sys.stderr)
+    print(f"updated {', '.join(map(str, DOCUMENTS))}", file=sys.stderr)
     if failed:
         sys.exit(f"error: these sections have failed: {' '.join(failed)}")
 
