@@ -881,6 +881,12 @@ impl Operation for SingleRequest {
     }
 }
 
+/// Returns the time after which a call starts no further write. In the last tenth of its timeout, that write could end with an
+/// uncertain outcome.
+pub(crate) fn latest_start(deadline: Instant) -> Instant {
+    deadline - deadline.saturating_duration_since(Instant::now()) / 10
+}
+
 /// Returns the error for a reply whose type does not match the request.
 pub(crate) fn unexpected() -> ClientError {
     ClientError::Protocol("a node sent an unexpected reply type; upgrade the node or this client".to_owned())

@@ -18,11 +18,8 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument, Span};
 
-use crate::call::unexpected;
+use crate::call::{latest_start, unexpected};
 use crate::{Client, ClientError, Unreachable, limits};
-
-/// A call is not sent in this last fraction of its timeout, because it could end with an uncertain outcome.
-const MARGIN_DIVISOR: u32 = 10;
 
 type QueueId = (Namespace, Bytes);
 
@@ -173,7 +170,7 @@ impl Client {
     ) -> Result<Option<Modified>, ClientError> {
         rpc::check_key(key)?;
         let deadline = self.deadline(timeout);
-        let last_start = deadline - deadline.saturating_duration_since(Instant::now()) / MARGIN_DIVISOR;
+        let last_start = latest_start(deadline);
         if let Some(runtime) = &self.inner.calls.runtime {
             runtime.wait_until_running(deadline).await?;
         }

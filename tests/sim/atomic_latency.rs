@@ -12,7 +12,6 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::{Cluster, Setup, address};
 use crate::multiplexed::{Load, check_order};
 use crate::network::Conditions;
-use crate::resp_client::Reply;
 use crate::world::{Simulation, for_each_seed, seeds, simulate};
 
 const ROUND_TRIP: Duration = Duration::from_millis(50);
@@ -45,15 +44,17 @@ fn percentiles(mut latencies: Vec<Duration>) -> [f64; 2] {
     [50, 99].map(|percent| latencies[latencies.len() * percent / 100].div_duration_f64(ROUND_TRIP))
 }
 
-/// Writes values of 1 KiB at a steady rate, each on a connection of its own. Returns the latencies.
-async fn write_steadily(cluster: &Cluster, node: usize, count: u32) -> Vec<Duration> {
+/// Runs a command with a value of 1 KiB on new keys at a steady rate, each on a connection of its own. Returns the latencies.
+async fn write_steadily(cluster: &Cluster, node: usize, command: &str, count: u32) -> Vec<Duration> {
+    let prefix = cluster.simulation.elapsed().as_millis();
     let mut rng = cluster.simulation.rng("values");
     let writes = (0..count).map(|index| {
         let value: String = (0..1024).map(|_| rng.random_range('a'..='z')).collect();
         async move {
             sleep(INTERVAL * index).await;
             let started = Instant::now();
-            assert_eq!(cluster.listeners.connection(node).call(&format!("SET key{index} {value}")).await, Reply::ok());
+            let reply = cluster.listeners.connection(node).call(&format!("{command} {prefix}:{index} {value}")).await;
+            assert!(!reply.is_error(), "{reply}");
             started.elapsed()
         }
     });
@@ -68,10 +69,11 @@ fn multiplexed(log: &str, commands: usize, write_share: f64) -> Load<'_> {
 fn write_waits_for_no_earlier_bundle() {
     simulate(1, 0.0, |simulation| async move {
         let (cluster, sequencer, other) = start(simulation).await;
-        for (node, median_max) in [(other, 2.7), (sequencer, 1.7)] {
-            let [median, tail] = percentiles(write_steadily(&cluster, node, 600).await);
-            println!("writes through node {node} take {median:.2} and {tail:.2} round trips");
-            assert!(median <= median_max, "writes through node {node} take {median} round trips");
+        // Unlike `SET`, `APPEND` must read its key.
+        for (node, command, median_max) in [(other, "SET", 2.7), (other, "APPEND", 2.7), (sequencer, "SET", 1.7)] {
+            let [median, tail] = percentiles(write_steadily(&cluster, node, command, 600).await);
+            println!("{command} at node {node} takes {median:.2} and {tail:.2} round trips");
+            assert!(median <= median_max, "{command} at node {node} takes {median} round trips");
         }
     });
 }
@@ -82,9 +84,9 @@ fn lossy_link_adds_few_round_trips() {
         simulate(seed, 0.0, move |simulation| async move {
             let (cluster, sequencer, other) = start(simulation).await;
             set_loss(&cluster, 0.2);
-            write_steadily(&cluster, other, 400).await;
+            write_steadily(&cluster, other, "SET", 400).await;
             let before = cluster.network.sent_between(address(sequencer).ip(), address(other).ip());
-            let [median, tail] = percentiles(write_steadily(&cluster, other, 2_000).await);
+            let [median, tail] = percentiles(write_steadily(&cluster, other, "SET", 2_000).await);
             let sent = cluster.network.sent_between(address(sequencer).ip(), address(other).ip()) - before;
             println!(
                 "seed {seed}: writes take {median:.2} and {tail:.2} round trips, and {} bytes to an owner",

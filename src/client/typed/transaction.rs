@@ -13,6 +13,7 @@ use dynamomini_wire::blob::Blob;
 use dynamomini_wire::transact::{Expected, KeyCondition, Mutation};
 use tokio::time::{Instant, sleep};
 
+use crate::call::latest_start;
 use crate::typed::{Codec, Typed, TypedError, owned};
 use crate::{Client, ClientError, Unreachable};
 
@@ -20,8 +21,6 @@ use crate::{Client, ClientError, Unreachable};
 const BACKOFF: Duration = Duration::from_millis(10);
 /// Maximum backoff.
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// No commit starts in this last fraction of the timeout, because it could end with an uncertain outcome.
-const MARGIN_DIVISOR: u32 = 10;
 
 /// Transactions in an atomic namespace.
 impl Client {
@@ -71,7 +70,7 @@ impl Client {
     ) -> Result<T, E> {
         self.inner.calls.check_runtime().map_err(TypedError::from)?;
         let deadline = self.deadline(None);
-        let last_commit = deadline - deadline.saturating_duration_since(Instant::now()) / MARGIN_DIVISOR;
+        let last_commit = latest_start(deadline);
         let mut backoff = Backoff::new(BACKOFF, BACKOFF_MAX);
         loop {
             let started = Instant::now();

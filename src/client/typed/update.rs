@@ -16,6 +16,7 @@ use dynamomini_wire::rpc::WriteMode;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
+use crate::call::latest_start;
 use crate::merge::UpdateId;
 use crate::typed::queue::{IdleWriter, KeyQueue};
 use crate::typed::{BoxError, Codec, Typed, TypedError, expiry, owned};
@@ -25,8 +26,6 @@ use crate::{Client, ClientError, Found, GetOptions, PutOptions, SetOptions, limi
 const BACKOFF: Duration = Duration::from_millis(10);
 /// Maximum backoff.
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// No cycle starts in this last fraction of the timeout, because its write could end with an uncertain outcome.
-const MARGIN_DIVISOR: u32 = 10;
 
 impl<C: Codec> Typed<C> {
     /// Reads a key, merges its siblings, applies `change`, and writes the result. Returns the value that was written.
@@ -348,7 +347,7 @@ impl<'a> Update<'a> {
 
         let called_at = Instant::now();
         let deadline = client.deadline(options.timeout);
-        let last_start = deadline - (deadline - called_at) / MARGIN_DIVISOR;
+        let last_start = latest_start(deadline);
         let queue = client.inner.update_queues.get(&client.namespace, &key);
         // Of several concurrent conditional writes, only one can succeed.
         let permits = if is_conditional { limits::KEY_UPDATES_MAX } else { 1 };
