@@ -2,7 +2,7 @@
 
 use dynamomini_model::connect_failure::ConnectFailureCause;
 use dynamomini_model::types::NodeName;
-use dynamomini_wire::examine::{ConnectFailure, NodeReport, PeerReport};
+use dynamomini_wire::examine::{ConnectFailure, NodeReport, NotReadyCause, PeerReport};
 use dynamomini_wire::gossip::MemberState;
 
 use crate::format::{duration, names, verb};
@@ -273,6 +273,12 @@ pub(super) fn not_ready(queries: &[QueryResult], explained: &[NodeName]) -> Vec<
 }
 
 fn not_ready_remedy(report: &NodeReport) -> String {
+    if report.is_not_ready_because(NotReadyCause::Removed) {
+        let node = &report.node;
+        return format!(
+            "stop it once `dynamomini members` shows it as removed, or add it again with `dynamomini cluster join {node}`"
+        );
+    }
     // `accept-loss` only ends the wait for other members.
     if !report.not_ready.iter().any(|reason| reason.waits_for_members) {
         return "wait if the node is starting or catching up, and otherwise correct the cause named above; the node then becomes ready automatically".to_owned();

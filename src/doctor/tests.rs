@@ -521,6 +521,12 @@ fn unready_node_reports_reason() {
 }
 
 #[test]
+fn removed_node_is_not_waited_for() {
+    let finding = single_finding(|report| report.not_ready.push(NotReady::new(NotReadyCause::Removed, "removed")));
+    assert_finding(&finding, Kind::NotReady, Severity::Critical, &["n1"], &["stop it", "cluster join n1"]);
+}
+
+#[test]
 fn findings_are_sorted_by_severity() {
     let findings = examine_with(|queries| {
         report(&mut queries[0]).details.files = Some(OpenFiles { open: 1, limit: 100 });

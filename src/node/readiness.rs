@@ -3,6 +3,8 @@
 //! A node is ready if it is a useful place to send requests. A load balancer drops the nodes that are not, so a problem
 //! counts only if other nodes are likely to be better off.
 
+use std::collections::BTreeMap;
+
 use dynamomini_common::clock_skew::describe_clock_skew;
 use dynamomini_doctor::Levels;
 use dynamomini_handles::NodeHandles;
@@ -16,9 +18,12 @@ use dynamomini_wire::examine::{NotReady, NotReadyCause};
 use dynamomini_wire::status::CONVERSION_PENDING;
 
 use crate::core::Core;
+use crate::exclusion::Exclusion;
 
 /// The maximum number of reasons that are reported.
 const REASONS_MAX: usize = 8;
+/// The maximum number of namespaces that one reason names.
+const NAMED_NAMESPACES_MAX: usize = 4;
 
 /// Returns the reasons why this node is not ready, or nothing if it is ready.
 pub(crate) fn not_ready(core: &Core) -> Vec<NotReady> {
@@ -37,7 +42,8 @@ pub(crate) fn not_ready_reasons(core: &Core) -> Vec<String> {
 pub(crate) fn namespace_not_ready_reasons(core: &Core, namespace: &Namespace) -> Option<Vec<String>> {
     let view = core.view();
     view.policy(namespace)?;
-    Some(texts(reasons(core, || true, Vec::from_iter(quorum_problem(core, &view, namespace)))))
+    let problem = quorum_problem(core, &view, namespace).map(|problem| with_namespaces(&problem, &[namespace]));
+    Some(texts(reasons(core, || true, Vec::from_iter(problem))))
 }
 
 fn texts(reasons: Vec<NotReady>) -> Vec<String> {
@@ -46,7 +52,7 @@ fn texts(reasons: Vec<NotReady>) -> Vec<String> {
 
 fn reasons(core: &Core, needs_space: impl Fn() -> bool, quorum_problems: Vec<String>) -> Vec<NotReady> {
     let base = &core.base;
-    let mut reasons = Vec::from_iter(core.exclusion.get().map(|exclusion| exclusion.to_string()));
+    let mut reasons = Vec::new();
     if base.env.is_stopping() {
         reasons.push("the node is shutting down".to_owned());
     }
@@ -66,7 +72,8 @@ fn reasons(core: &Core, needs_space: impl Fn() -> bool, quorum_problems: Vec<Str
     reasons.extend(core.conflict_changes.not_ready_reason(&core.view()));
 
     let other = |text: String| NotReady::new(NotReadyCause::Other, text);
-    let mut reasons: Vec<NotReady> = reasons.into_iter().map(other).collect();
+    let excluded = core.exclusion.get().map(exclusion_reason);
+    let mut reasons: Vec<NotReady> = excluded.into_iter().chain(reasons.into_iter().map(other)).collect();
     if let Some(name) = core.atomic.unconverted(&core.view()).next() {
         reasons.push(NotReady::new(NotReadyCause::Conversion, format!("namespace {name} {CONVERSION_PENDING}")));
     }
@@ -75,6 +82,14 @@ fn reasons(core: &Core, needs_space: impl Fn() -> bool, quorum_problems: Vec<Str
     reasons.truncate(REASONS_MAX - 1);
     reasons.extend(recovery::not_ready_reason(&core.repairer));
     reasons
+}
+
+fn exclusion_reason(exclusion: Exclusion) -> NotReady {
+    let cause = match exclusion {
+        Exclusion::Removed | Exclusion::RemovedWithRecords => NotReadyCause::Removed,
+        Exclusion::Revoked | Exclusion::SecondCluster => NotReadyCause::Other,
+    };
+    NotReady::new(cause, exclusion.to_string())
 }
 
 /// Describes the problem if a majority of the known clocks contradicts the host's.
@@ -113,10 +128,30 @@ pub(crate) fn isolation(base: &NodeHandles, view: &ClusterView) -> Vec<String> {
         return Vec::new();
     }
 
-    let problems: Vec<String> = view.namespaces().filter_map(|(name, _)| quorum_problem(base, view, name)).collect();
+    let mut problems: BTreeMap<String, Vec<&Namespace>> = BTreeMap::new();
+    let mut serves_any = false;
+    for (name, _) in view.namespaces() {
+        match quorum_problem(base, view, name) {
+            Some(problem) => problems.entry(problem).or_default().push(name),
+            None => serves_any = true,
+        }
+    }
     let is_local = |node| !view.is_remote(node);
     let has_site = 2 * count(&|node| is_local(node) && is_connected(node)) > count(&is_local);
-    if has_site && problems.len() < view.namespaces().count() { Vec::new() } else { problems }
+    if has_site && serves_any {
+        return Vec::new();
+    }
+    problems.iter().map(|(problem, namespaces)| with_namespaces(problem, namespaces)).collect()
+}
+
+/// Prefixes a problem with the namespaces that have it.
+fn with_namespaces(problem: &str, namespaces: &[&Namespace]) -> String {
+    let names: Vec<&str> = namespaces.iter().map(|namespace| namespace.as_str()).collect();
+    match names[..] {
+        [name] => format!("namespace {name}: {problem}"),
+        _ if names.len() <= NAMED_NAMESPACES_MAX => format!("namespaces {}: {problem}", names.join(", ")),
+        _ => format!("{} namespaces: {problem}", names.len()),
+    }
 }
 
 /// Checks whether this node is connected to too few owners of some atomic namespace.
@@ -149,7 +184,7 @@ pub(crate) fn quorum_problem(base: &NodeHandles, view: &ClusterView, namespace: 
         .find_map(|id| Some(format!(" ({}: {})", view.name_of(*id), base.peers.disconnection(*id)?.error)));
     let names: Vec<String> = disconnected.iter().map(|id| view.name_of(*id).to_string()).collect();
     Some(format!(
-        "namespace {namespace}: {subject} lack a quorum of {}: not connected to {}{}",
+        "{subject} lack a quorum of {}: not connected to {}{}",
         levels.quorum.size(),
         names.join(", "),
         cause.unwrap_or_default(),

@@ -76,6 +76,18 @@ fn atomic_namespace_is_ready_only_near_its_owners() {
     });
 }
 
+#[test]
+fn namespaces_share_a_reason_for_unreadiness() {
+    simulate(1, 0.0, |simulation| async move {
+        let namespaces = vec![namespace("sessions", Consistency::Quorum), namespace("users", Consistency::Quorum)];
+        let cluster = start(simulation, Setup { nodes: 3, namespaces, ..Setup::default() }).await;
+        cluster.isolate(1, true);
+        sleep(SETTLE_TIME).await;
+        let reasons = cluster.node(1).observer().not_ready_reasons();
+        assert_eq!(reasons.iter().filter(|reason| reason.contains("sessions, users: ")).count(), 1, "{reasons:?}");
+    });
+}
+
 /// Of three sites, the one that is cut off is ready only if it can serve some namespace. Two equal sites both stay ready.
 #[test]
 fn readiness_during_a_cut_between_sites() {

@@ -252,6 +252,8 @@ pub enum NotReadyCause {
     StartupCheck,
     /// A namespace of the node's configuration is not atomic yet.
     Conversion,
+    /// The node was removed from the cluster.
+    Removed,
     /// Any other cause, including one that this release does not know.
     #[serde(other)]
     Other,
