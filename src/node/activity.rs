@@ -6,7 +6,7 @@ use std::time::Duration;
 use dynamomini_common::env::millis;
 use dynamomini_common::meter::Distribution;
 use dynamomini_replica::stats::Meters;
-use dynamomini_wire::examine::TrafficInterval;
+use dynamomini_wire::examine::{RequestCounts, TrafficInterval};
 use dynamomini_wire::properties::RequestKind;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
@@ -41,6 +41,7 @@ struct Totals {
     corrupt_records: u64,
     put: Distribution,
     get: Distribution,
+    requests: RequestCounts,
 }
 
 impl Totals {
@@ -54,6 +55,7 @@ impl Totals {
             corrupt_records: meters.records_corrupt.get(),
             put: meters.requests(RequestKind::Put).read(),
             get: meters.requests(RequestKind::Get).read(),
+            requests: meters.client_requests(),
         }
     }
 
@@ -67,6 +69,7 @@ impl Totals {
             failures: self.failures - before.failures,
             put: self.put.since(&before.put),
             get: self.get.since(&before.get),
+            requests: self.requests - before.requests,
         }
     }
 }

@@ -74,6 +74,7 @@ impl Action {
                         Request::Examine(
                             ExamineRequest::Node
                                 | ExamineRequest::Hour
+                                | ExamineRequest::Sizes
                                 | ExamineRequest::Tombstones
                                 | ExamineRequest::Load
                                 | ExamineRequest::RedisAddress

@@ -113,7 +113,8 @@ async fn findings(core: &Arc<Core>) -> Family {
 /// because Prometheus's `rate()` misses the first increase of a series that appears later.
 fn requests(meters: &Meters) -> Vec<Family> {
     let help = "Completed requests, by kind and outcome. A request with several keys is counted once, with the outcome \
-        of its first failed key if there is one.";
+        of its first failed key if there is one. Reads and writes that other nodes pass on to this one have the kind \
+        `forwarded`.";
     let mut completed = Family::new("dynamomini_requests_total", help);
     let help = "Time from a request's arrival to its response.";
     let mut durations = Family::new("dynamomini_request_duration_seconds", help);

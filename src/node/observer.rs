@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use dynamomini_common::meter::Family;
 use dynamomini_doctor::StopVerdict;
-use dynamomini_model::types::{Namespace, NamespacePolicy, NamespaceUsage, NodeName, Quota, RateLimit};
+use dynamomini_model::types::{Namespace, NamespacePolicy, NodeName, Quota, RateLimit};
 use dynamomini_wire::gossip::MembersReport;
 use dynamomini_wire::status::NodeStatus;
 
 use crate::core::Core;
-use crate::report_cache::{Activity, Examination};
+use crate::report_cache::{Activity, Examination, NamespaceSize};
 use crate::{examine, metrics, readiness, status};
 
 /// A read-only handle to a node. It may outlive the node's shutdown.
@@ -36,8 +36,10 @@ pub struct Overview {
     pub namespaces: Vec<(Namespace, NamespacePolicy, RateLimit)>,
     /// The namespaces that are atomic.
     pub atomic: Vec<Namespace>,
-    /// The namespaces that have a quota or an eviction policy, each with its usage if this node knows it.
-    pub quotas: BTreeMap<Namespace, (Quota, Option<NamespaceUsage>)>,
+    /// The namespaces that have a quota or an eviction policy.
+    pub quotas: BTreeMap<Namespace, Quota>,
+    /// The sizes of the namespaces that have been counted.
+    pub sizes: Arc<BTreeMap<Namespace, NamespaceSize>>,
 }
 
 /// A member's share of the data.
@@ -98,8 +100,10 @@ impl Observer {
     /// Returns an error message if the member list is unavailable.
     pub async fn overview(&self) -> Result<Overview, String> {
         let core = &self.0;
-        let (examination, activity, members) =
-            tokio::join!(examine::examination(core), examine::activity(core), core.gossip.counted_report());
+        let (examination, activity, sizes) =
+            tokio::join!(examine::examination(core), examine::activity(core), examine::namespace_sizes(core));
+        // A silent member delays the reports, so gossip is read after them.
+        let members = core.gossip.counted_report().await;
 
         let view = core.view();
         // The ring with the most replicas is the most informative. That of an atomic namespace has only one set of owners,
@@ -116,8 +120,6 @@ impl Observer {
             .namespaces()
             .map(|(name, policy)| (name.clone(), policy.clone(), core.rate_limiter.namespace_limit(name)));
 
-        let usage = |name| core.replica.usage().estimate(view.keyspace(name)?);
-        let quotas = view.catalog().quotas.iter().map(|(name, quota)| (name.clone(), (*quota, usage(name))));
         Ok(Overview {
             cluster: view.info().cluster.to_string(),
             partitions: view.partitions().count(),
@@ -127,7 +129,8 @@ impl Observer {
             activity,
             namespaces: namespaces.collect(),
             atomic: atomic.cloned().collect(),
-            quotas: quotas.collect(),
+            quotas: view.catalog().quotas.clone(),
+            sizes,
         })
     }
 

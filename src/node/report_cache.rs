@@ -1,9 +1,11 @@
 //! Caches the reports collected from all members. Concurrent callers share one round of requests.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 pub use dynamomini_doctor::Examination;
+use dynamomini_model::types::{Namespace, NamespaceUsage};
 use dynamomini_wire::examine::TrafficInterval;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -15,11 +17,25 @@ pub struct Activity {
     pub intervals: Vec<TrafficInterval>,
 }
 
+/// The size of one copy of a namespace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NamespaceSize {
+    /// The number of live keys.
+    pub keys: u64,
+    /// The size of all records, including headers, tombstones and the pages of collections.
+    pub bytes: u64,
+    /// Whether some replicas were not counted, disagree, or may have counted expired keys.
+    pub is_estimate: bool,
+    /// The highest usage that a member checks against the namespace's quota, if it has one.
+    pub quota_usage: Option<NamespaceUsage>,
+}
+
 /// The cached reports of each kind.
 #[derive(Debug, Default)]
 pub(crate) struct ReportCache {
     pub(super) examined: Cached<Examination>,
     pub(super) activity: Cached<Activity>,
+    pub(super) sizes: Cached<BTreeMap<Namespace, NamespaceSize>>,
 }
 
 /// A cached value. Only one caller at a time can refresh it.

@@ -145,7 +145,13 @@ impl RequestTracker {
 
     /// Starts tracking a request. `traced` is `None` if the request could not be decoded.
     pub(super) fn begin(core: &Arc<Core>, caller: &Caller<'_>, traced: Option<&Traced>) -> (Self, OwnedScope) {
-        let kind = traced.map_or(RequestKind::Unreadable, Traced::kind);
+        let kind = match traced.map_or(RequestKind::Unreadable, Traced::kind) {
+            // The client's own node counts the read or the write. A bundle may even hold many of both.
+            RequestKind::Put | RequestKind::Get if matches!(caller.identity, Identity::Node(_)) => {
+                RequestKind::Forwarded
+            }
+            kind => kind,
+        };
         let awaited = traced.map_or(AwaitedBy::GarbageCollection, |traced| traced.request.properties().awaited_by);
         let mut tracker = Self::new(core, kind, caller.arrived);
         tracker.trace_ids = traced.map_or(TraceIds::NONE, TraceIds::batched);

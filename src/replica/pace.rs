@@ -37,7 +37,8 @@ const SHARE_MIN: u32 = 50;
 /// The minimum share for urgent work.
 const URGENT: u32 = 500;
 /// The request kinds whose latency is monitored: client requests and the replica requests that they cause.
-const MONITORED: [RequestKind; 4] = [RequestKind::Put, RequestKind::Get, RequestKind::Apply, RequestKind::Fetch];
+const MONITORED: [RequestKind; 5] =
+    [RequestKind::Put, RequestKind::Get, RequestKind::Forwarded, RequestKind::Apply, RequestKind::Fetch];
 /// The interval between adjustments.
 const WINDOW: Duration = Duration::from_millis(500);
 /// The longest interval between adjustments while there are too few samples.

@@ -7,7 +7,7 @@
 mod report;
 pub mod v5;
 
-use dynamomini_model::types::{Namespace, NodeName};
+use dynamomini_model::types::{Namespace, NamespaceUsage, NodeName};
 use dynamomini_model::version::{Dot, Stamp};
 pub use report::*;
 use serde::{Deserialize, Serialize};
@@ -43,6 +43,8 @@ pub enum ExamineRequest {
     Details,
     /// Return the node's report. This needs a connection for which [`v5::is_needed`] is false.
     Report(ReportScope),
+    /// Report the size of each namespace on the node.
+    Sizes,
 }
 
 /// The requests that can be explained. This is a separate type so that requests cannot be nested recursively.
@@ -71,6 +73,23 @@ pub enum ExamineReply {
     RedisAddress(Option<String>),
     Details(v5::Details),
     Report(Named<Box<NodeReport>>),
+    Sizes(Named<Vec<(Namespace, SizeSample)>>),
+}
+
+/// The size of a namespace in some of its partitions.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SizeSample {
+    /// The number of partitions.
+    pub partitions: u64,
+    /// The number of live keys.
+    pub keys: u64,
+    /// Whether `keys` may include keys that have expired.
+    pub is_approximate: bool,
+    /// The size of all records, including headers, tombstones and the pages of collections.
+    pub bytes: u64,
+    /// If the namespace has a quota, the node's estimate of its usage in the whole cluster.
+    pub quota_usage: Option<NamespaceUsage>,
 }
 
 /// A node's local state for one key.
@@ -174,6 +193,7 @@ mod tests {
         assert_eq!(hex(&Request::Examine(ExamineRequest::Node)), "1d00");
         assert_eq!(hex(&ExamineRequest::Hour), "01");
         assert_eq!(hex(&ExamineRequest::Report(ReportScope::Health)), "0802");
+        assert_eq!(hex(&ExamineRequest::Sizes), "09");
         let key = ExamineRequest::Key { namespace: Namespace::default(), key: Blob::copy(b"k") };
         assert_eq!(hex(&key), "020764656661756c74016b");
         let get = GetRequest {

@@ -273,6 +273,14 @@ impl Message for Reply {
                 fields.field(DETAILS_HELD_JOINS, 0, &mut details.held_joins)?;
                 fields.field(DETAILS_TIGHT_QUOTAS, 0, &mut details.tight_quotas)
             }
+            Self::Examined(ExamineReply::Hour(intervals)) => {
+                let mut requests: Vec<_> = intervals.iter().map(|interval| interval.requests).collect();
+                fields.named("requests", &mut requests)?;
+                for (interval, requests) in intervals.iter_mut().zip(requests) {
+                    interval.requests = requests;
+                }
+                Ok(())
+            }
             Self::Examined(ExamineReply::Key(state)) => {
                 fields.field(KEY_REDIS_ARGUMENTS, 0, &mut state.redis_arguments)
             }

@@ -28,6 +28,7 @@ labels! {
         Put => "put",
         Get => "get",
         Scan => "scan",
+        Forwarded => "forwarded",
         View => "view",
         Watch => "watch",
         Status => "status",
@@ -210,7 +211,7 @@ impl Request {
         let is_new =
             |transaction: &Transaction| matches!(transaction, Transaction::Native(_) | Transaction::Once { .. });
         match self {
-            Self::Examine(ExamineRequest::Report(_)) => 6,
+            Self::Examine(ExamineRequest::Report(_) | ExamineRequest::Sizes) => 6,
             Self::SharedPoll(_) | Self::EndPoll(_) => 6,
             Self::Transact(_) | Self::Modify(_) => 6,
             Self::Bundle(bundle) if bundle.transactions.iter().any(|(transaction, _)| is_new(transaction)) => 6,

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dynamomini_common::env::millis;
+use dynamomini_common::meter::Distribution;
 use dynamomini_doctor::{QueryResult, is_lossy};
-use dynamomini_model::types::{Namespace, NamespacePolicy, NamespaceUsage, Quota, RateLimit, Site, Zone};
+use dynamomini_model::types::{Namespace, NamespacePolicy, RateLimit, Site, Zone};
 use dynamomini_wire::examine::{LinkReport, NodeReport, TrafficInterval};
 use dynamomini_wire::gossip::{MemberStatus, MembersReport};
 use dynamomini_wire::tasks::{Task, TaskKind};
@@ -15,7 +16,7 @@ use crate::{Overview, Share};
 
 /// Builds the JSON object with all data that the page displays.
 pub(crate) fn object(overview: &Overview) -> Value {
-    let Overview { cluster, partitions, members, shares, examination, activity, namespaces, atomic, quotas } = overview;
+    let Overview { cluster, partitions, members, shares, examination, activity, namespaces, .. } = overview;
     let reports: BTreeMap<&str, &QueryResult> =
         examination.reports.iter().map(|node_report| (node_report.node.as_str(), node_report)).collect();
     let shares_by_node: BTreeMap<&str, &Share> = shares.iter().map(|share| (share.node.as_str(), share)).collect();
@@ -32,12 +33,13 @@ pub(crate) fn object(overview: &Overview) -> Value {
         "gossip": members.gossip,
         "findings": health["findings"],
         "availability": health["availability"],
-        "namespaces": namespaces.iter().map(|entry| namespace(entry, atomic.contains(&entry.0), quotas.get(&entry.0).copied().unwrap_or_default())).collect::<Vec<_>>(),
+        "namespaces": namespaces.iter().map(|entry| namespace(overview, entry)).collect::<Vec<_>>(),
         "accepted": health["accepted"],
         "site_lag": site_links.iter().filter(|link| !link["writes"].is_null()).collect::<Vec<_>>(),
         "site_links": site_links,
         "members": members.members.iter().map(member).collect::<Vec<_>>(),
         "tasks": tasks(&examination.reports),
+        "latency": latency(&examination.reports),
         "hour": activity.intervals.iter().map(interval).collect::<Vec<_>>(),
     })
 }
@@ -73,17 +75,27 @@ fn site_links(members: &MembersReport, reports: &BTreeMap<&str, &QueryResult>) -
     pairs.filter(|(site, source)| site != source).map(|(site, source)| link(site, source)).collect()
 }
 
-fn namespace(
-    (name, policy, rate_limit): &(Namespace, NamespacePolicy, RateLimit),
-    is_atomic: bool,
-    (quota, usage): (Quota, Option<NamespaceUsage>),
-) -> Value {
+/// Returns the recent latencies of all members together.
+fn latency(reports: &[QueryResult]) -> Value {
+    let mut put = Distribution::default();
+    let mut get = Distribution::default();
+    for load in reports.iter().filter_map(|query| query.report.as_ref().ok()?.details.load.as_ref()) {
+        put.merge(&load.traffic.put);
+        get.merge(&load.traffic.get);
+    }
+    json!({"put": report::latency(&put), "get": report::latency(&get)})
+}
+
+fn namespace(overview: &Overview, (name, policy, rate_limit): &(Namespace, NamespacePolicy, RateLimit)) -> Value {
+    let quota = overview.quotas.get(name).copied().unwrap_or_default();
+    let size = overview.sizes.get(name);
+    let usage = size.and_then(|size| size.quota_usage);
     json!({
         "name": name,
         "n": policy.n,
         "r": policy.r.to_string(),
         "w": policy.w.to_string(),
-        "atomic": is_atomic,
+        "atomic": overview.atomic.contains(name),
         "conflict": policy.conflict.to_string(),
         "ttl_ms": policy.ttl.map(millis),
         "requests_per_s": rate_limit.requests,
@@ -93,16 +105,19 @@ fn namespace(
         "eviction": quota.eviction,
         "keys": usage.map(|usage| usage.keys),
         "bytes": usage.map(|usage| usage.bytes),
+        "size": size.map(|size| json!({"keys": size.keys, "bytes": size.bytes, "estimate": size.is_estimate})),
     })
 }
 
 fn member(member: &MemberStatus, node_report: Option<&QueryResult>, share: Option<&Share>) -> Value {
     let health_report = node_report.and_then(|node_report| node_report.report.as_ref().ok());
     let load = health_report.and_then(|report| report.details.load.as_ref());
+    let requests = health_report.map(|report| report.details.requests).unwrap_or_default();
     let mut object = json!({
         "id": member.name.as_str(),
         "state": member.state.as_str(),
         "since_ms": member.since_ms,
+        "reachable": node_report.map(|node_report| node_report.report.is_ok()),
         "ownership": member.ownership,
         "zone": member.zone,
         "site": site_of(member),
@@ -115,7 +130,7 @@ fn member(member: &MemberStatus, node_report: Option<&QueryResult>, share: Optio
         "share": share.map(|share| share.ratio),
         "memory_bytes": load.and_then(|load| load.memory),
         "memory_limit_bytes": load.and_then(|load| load.memory_limit),
-        "traffic": load.map(|load| interval(&load.traffic)),
+        "traffic": load.map(|load| interval(&TrafficInterval { requests, ..load.traffic.clone() })),
     });
     if let (Some(report), Some(fields)) = (health_report, object.as_object_mut()) {
         fields.extend(report_fields(report));
@@ -186,6 +201,9 @@ fn interval(interval: &TrafficInterval) -> Value {
         "gets_per_s": rate(interval.gets),
         "scans_per_s": rate(interval.scans),
         "failures_per_s": rate(interval.failures),
+        "served_per_s": rate(interval.requests.served),
+        "failed_per_s": rate(interval.requests.failed),
+        "rejected_per_s": rate(interval.requests.rejected),
         "put": report::latency(&interval.put),
         "get": report::latency(&interval.get),
     })

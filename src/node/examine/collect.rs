@@ -1,4 +1,4 @@
-//! Collects health and activity reports from all members, for metrics, health checks and the web page.
+//! Collects health reports, activity and the sizes of namespaces from all members, for metrics, health checks and the web page.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,17 +7,19 @@ use std::time::Duration;
 use dynamomini_common::env::{Env, millis};
 use dynamomini_doctor::{Examination, QueryResult, StopVerdict, check_stop};
 use dynamomini_membership::members::peers::{Peers, unexpected};
-use dynamomini_model::types::{NodeId, NodeName};
+use dynamomini_model::types::{Namespace, NodeId, NodeName};
 use dynamomini_wire::examine::{ExamineReply, ExamineRequest, NodeReport, ReportScope, TrafficInterval, v5};
+use dynamomini_wire::named::Named;
 use dynamomini_wire::rpc::{Reply, Request};
 use futures_util::future::{join, join_all};
 use tokio::time::Instant;
 
 use crate::core::Core;
 use crate::examine::report::report;
-use crate::report_cache::Activity;
+use crate::examine::sizes;
+use crate::report_cache::{Activity, NamespaceSize};
 
-/// How long health reports are cached.
+/// How long health reports and the sizes of namespaces are cached.
 const HEALTH_MAX_AGE: Duration = Duration::from_secs(4);
 /// The maximum age of the reports that decide whether this node is safe to stop. Another node may just have stopped.
 const STOP_MAX_AGE: Duration = Duration::from_millis(100);
@@ -115,21 +117,45 @@ pub(crate) async fn activity(core: &Arc<Core>) -> Arc<Activity> {
 }
 
 async fn collect_activity(core: &Core) -> Activity {
-    let others: Vec<NodeId> = core.view().others().collect();
-    let requests = others.into_iter().map(|node| async move {
-        match query_member(&core.peers, node, ExamineRequest::Hour).await {
-            Ok(ExamineReply::Hour(intervals)) => intervals,
-            Ok(_) => Vec::new(),
-            Err(reason) => {
-                tracing::debug!(%node, error = reason, "failed to get a member's activity report");
-                Vec::new()
-            }
+    let replies = query_others(core, ExamineRequest::Hour).await;
+    let mut histories = vec![core.activity.intervals()];
+    for reply in replies {
+        if let ExamineReply::Hour(intervals) = reply {
+            histories.push(intervals);
         }
-    });
-
-    let mut histories = join_all(requests).await;
-    histories.push(core.activity.intervals());
+    }
     Activity { intervals: sum_intervals(histories) }
+}
+
+/// Returns the size of each namespace, according to the members that respond.
+pub(crate) async fn namespace_sizes(core: &Arc<Core>) -> Arc<BTreeMap<Namespace, NamespaceSize>> {
+    core.reports.sizes.get_or_refresh(HEALTH_MAX_AGE, Box::pin(collect_sizes(core))).await
+}
+
+async fn collect_sizes(core: &Core) -> BTreeMap<Namespace, NamespaceSize> {
+    let (mut samples, replies) = join(sizes::local_samples(core), query_others(core, ExamineRequest::Sizes)).await;
+    for reply in replies {
+        if let ExamineReply::Sizes(Named(reported)) = reply {
+            samples.extend(reported);
+        }
+    }
+    sizes::combine(&core.view(), samples)
+}
+
+/// Sends a request to all other members, and returns the replies that arrive in time.
+async fn query_others(core: &Core, request: ExamineRequest) -> Vec<ExamineReply> {
+    let others: Vec<NodeId> = core.view().others().collect();
+    let requests = others.iter().map(|node| query_member(&core.peers, *node, request.clone()));
+    let results = join_all(requests).await;
+
+    let mut replies = Vec::new();
+    for (node, result) in others.iter().zip(results) {
+        match result {
+            Ok(reply) => replies.push(reply),
+            Err(reason) => tracing::debug!(%node, ?request, error = reason, "failed to query a member"),
+        }
+    }
+    replies
 }
 
 /// Adds up the activity histories of several nodes. All nodes use the same interval length, but their intervals start
@@ -147,6 +173,7 @@ fn sum_intervals(histories: Vec<Vec<TrafficInterval>>) -> Vec<TrafficInterval> {
             sum.gets = sum.gets.saturating_add(interval.gets);
             sum.scans = sum.scans.saturating_add(interval.scans);
             sum.failures = sum.failures.saturating_add(interval.failures);
+            sum.requests = sum.requests + interval.requests;
             sum.put.merge(&interval.put);
             sum.get.merge(&interval.get);
         }

@@ -43,6 +43,7 @@ pub(super) async fn details(core: &Core) -> NodeDetails {
     }
 
     let gc = gc::status(&core.repairer);
+    let load = load(core);
     NodeDetails {
         wall_ms: core.env.host_ms(),
         corrupt_records: core.activity.corrupt_records(&core.meters),
@@ -56,7 +57,8 @@ pub(super) async fn details(core: &Core) -> NodeDetails {
         tasks: tasks::local_tasks(core).into_iter().filter(|task| !task.state.has_ended()).collect(),
         memory_lasts_ms: gc.memory_lasts.map(millis),
         gc: gc.into(),
-        load: Some(load(core)),
+        requests: load.traffic.requests,
+        load: Some(load),
         failing_jobs: failing_jobs(&core.env),
         redis_limitations: core.redis_limitations.report(),
         restores,

@@ -7,11 +7,12 @@ mod details;
 mod explain;
 mod key;
 mod report;
+mod sizes;
 
 use std::sync::Arc;
 
 pub use collect::query_report;
-pub(crate) use collect::{activity, cached_examination, examination, stop_verdict};
+pub(crate) use collect::{activity, cached_examination, examination, namespace_sizes, stop_verdict};
 pub(crate) use details::site_lag;
 use dynamomini_repair::gc;
 use dynamomini_wire::error::ServeError;
@@ -34,6 +35,7 @@ pub(crate) async fn serve(core: &Arc<Core>, request: ExamineRequest) -> Result<E
         ExamineRequest::Load => Ok(ExamineReply::Load(details::load(core))),
         ExamineRequest::RedisAddress => Ok(ExamineReply::RedisAddress(core.redis_address.get().cloned())),
         ExamineRequest::Hour => Ok(ExamineReply::Hour(core.activity.intervals())),
+        ExamineRequest::Sizes => Ok(ExamineReply::Sizes(Named(sizes::local_samples(core).await))),
         ExamineRequest::Key { namespace, key } => key::state(core, &namespace, &key).await.map(ExamineReply::Key),
         // An `Explain` request from an administrator never gets here. It is unwrapped on arrival, so that admission
         // control sees the inner request.

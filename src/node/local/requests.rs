@@ -44,7 +44,9 @@ impl LocalClient {
                 None => demands.push((namespace, Usage { requests: 1, bytes: std::mem::take(&mut bytes) })),
             }
         }
-        self.core().rate_limiter.admit(&principal.identity, &demands)
+        let core = self.core();
+        let admitted = core.rate_limiter.admit(&principal.identity, &demands);
+        admitted.inspect_err(|_| core.meters.rate_limited_commands.increment())
     }
 
     /// Reads keys, and returns one outcome per key, in order. If a key has siblings, only the newest is returned.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use dynamomini_common::labels;
 use dynamomini_common::meter::{Counter, Gauge, Histogram};
 use dynamomini_wire::error::ServeError;
+use dynamomini_wire::examine::RequestCounts;
 use dynamomini_wire::properties::RequestKind;
 use dynamomini_wire::rpc::Reply;
 
@@ -161,6 +162,8 @@ pub struct Meters {
     pub sibling_peak: SiblingPeak,
     /// Slow requests, whether or not they were logged.
     pub slow_requests: Counter,
+    /// Commands of Redis clients that a rate limit has rejected before they became requests.
+    pub rate_limited_commands: Counter,
     /// Requests in flight.
     pub requests_in_flight: Gauge,
     outcomes: [[Counter; RequestOutcome::ALL.len()]; RequestKind::ALL.len()],
@@ -193,6 +196,23 @@ impl Meters {
     /// Returns the number of completed requests with this kind and outcome.
     pub fn outcomes(&self, kind: RequestKind, outcome: RequestOutcome) -> u64 {
         self.outcomes[kind as usize][outcome as usize].get()
+    }
+
+    /// Returns the number of reads, writes and scans that this node has completed for its own clients.
+    pub fn client_requests(&self) -> RequestCounts {
+        use RequestOutcome::*;
+        let mut counts = RequestCounts { rejected: self.rate_limited_commands.get(), ..RequestCounts::default() };
+        for kind in [RequestKind::Put, RequestKind::Get, RequestKind::Scan] {
+            for outcome in RequestOutcome::ALL {
+                let count = match outcome {
+                    Ok | ConditionNotMet | Refused | Invalid => &mut counts.served,
+                    QuorumNotMet | Deadline | Unavailable | Uncertain | Error => &mut counts.failed,
+                    Limit | Overloaded | RateLimited => &mut counts.rejected,
+                };
+                *count += self.outcomes(kind, outcome);
+            }
+        }
+        counts
     }
 
     /// Returns the latency histogram of a request kind.

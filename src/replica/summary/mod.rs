@@ -37,7 +37,7 @@ use dynamomini_placement::catalog::Catalog;
 use dynamomini_placement::view::{Atomicity, ClusterView};
 use dynamomini_storage::{StorageKey, StoreError};
 use dynamomini_wire::blob::Blob;
-use dynamomini_wire::examine::LargestGroup;
+use dynamomini_wire::examine::{LargestGroup, SizeSample};
 pub use keyspace::QuotaUsage;
 use parking_lot::Mutex;
 pub use partition::KeyTotals;
@@ -228,6 +228,23 @@ impl Summaries {
         let state = self.state.lock();
         let summaries = state.summaries.of_partition(partition).iter();
         summaries.map(|(name, summary)| (name.clone(), summary.stored)).collect()
+    }
+
+    /// Returns the size of a keyspace in those of the partitions that have been surveyed. Unlike a count, it starts no walk
+    /// and makes no summary list its expiries.
+    pub fn size_sample(&self, name: &Keyspace, partitions: &[PartitionId], wall_ms: u64) -> SizeSample {
+        let quota_usage = self.quota_usage(name.as_str()).and_then(|usage| usage.estimate);
+        let mut sample = SizeSample { quota_usage, ..SizeSample::default() };
+        let state = self.state.lock();
+        for partition in partitions.iter().filter(|partition| state.surveyed.contains(partition)) {
+            sample.partitions += 1;
+            let Some(summary) = state.summaries.get(*partition, name) else { continue };
+            let live = summary.live_at(wall_ms);
+            sample.keys += live.map_or(summary.usage().keys, |live| live.keys);
+            sample.is_approximate |= live.is_none();
+            sample.bytes += summary.stored.bytes();
+        }
+        sample
     }
 
     /// Returns the largest known key group of the ordinary namespaces. All keys of an atomic one have the same owners

@@ -4,6 +4,7 @@
 //! exception is a struct that [`v5`](super::v5) or [`NodeStatus`] also sends by position.
 
 use std::fmt;
+use std::ops::{Add, Sub};
 
 use dynamomini_common::meter::Distribution;
 use dynamomini_model::connect_failure::ConnectFailureCause;
@@ -173,6 +174,8 @@ pub struct NodeDetails {
     pub memory_lasts_ms: Option<u64>,
     /// The node's memory use and recent client traffic, or `None` if the node has not reported them.
     pub load: Option<NodeLoad>,
+    /// The [`TrafficInterval::requests`] of `load`, whose encoding omits them.
+    pub requests: RequestCounts,
     /// The background jobs that keep failing.
     pub failing_jobs: Vec<FailingJob>,
     /// The limitations that Redis clients have recently hit.
@@ -504,6 +507,45 @@ pub struct TrafficInterval {
     pub put: Distribution,
     /// Read latency.
     pub get: Distribution,
+    /// The completed requests. This is an [optional field](crate::fields).
+    #[serde(skip)]
+    pub requests: RequestCounts,
+}
+
+/// The reads, writes and scans of clients, by outcome. Each attempt counts as a request.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RequestCounts {
+    /// The requests that succeeded, or whose error is the client's concern, such as an unmet condition.
+    pub served: u64,
+    /// The requests that the cluster was unable to serve, for example for lack of a quorum.
+    pub failed: u64,
+    /// The requests that exceeded a limit, or the capacity of the node.
+    pub rejected: u64,
+}
+
+impl Add for RequestCounts {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            served: self.served.saturating_add(other.served),
+            failed: self.failed.saturating_add(other.failed),
+            rejected: self.rejected.saturating_add(other.rejected),
+        }
+    }
+}
+
+impl Sub for RequestCounts {
+    type Output = Self;
+
+    fn sub(self, other: Self) -> Self {
+        Self {
+            served: self.served.saturating_sub(other.served),
+            failed: self.failed.saturating_sub(other.failed),
+            rejected: self.rejected.saturating_sub(other.rejected),
+        }
+    }
 }
 
 /// The largest key group on a node. The sizes are those of keys, headers and values.
