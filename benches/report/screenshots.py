@@ -182,7 +182,7 @@ def screenshot(node: dict[str, Any], directory: Path, verdict: str) -> Image.Ima
     if browser.returncode != 0:
         raise RuntimeError(f"failed to run Chromium:\n{browser.stderr}")
     if f">{verdict}</p>" not in browser.stdout:
-        top = browser.stdout.partition("<body>")[2].partition('<section aria-label="Totals">')[0]
+        top = browser.stdout.partition("<body>")[2].partition('<section aria-labelledby="hour-title">')[0]
         text = " ".join(re.sub(r"<noscript>.*?</noscript>|<[^>]*>", " ", top).split())
         raise RuntimeError(f'the page does not say "{verdict}", but: {text}')
 

@@ -5,7 +5,7 @@ use dynamomini::client::PutOptions;
 use serde_json::{Value, json};
 
 use crate::http::{exchange, get, metrics};
-use crate::processes::{Cluster, eventually, output, report_skip, run, stderr};
+use crate::processes::{Cluster, eventually, run, stderr};
 
 /// Returns the findings in a report, except those about the test machine's own disk.
 fn findings(report: &Value) -> Vec<Value> {
@@ -61,35 +61,6 @@ async fn check_status_page(address: &str) {
         for text in ["id", "zone", "version", "quic"] {
             assert!(member[text].as_str().is_some_and(|text| !text.is_empty()), "{text}: {member}");
         }
-    }
-}
-
-/// Opens the page in a browser right after the start, when the charts have no sample yet.
-#[tokio::test]
-async fn status_page_renders_in_a_browser() {
-    if std::process::Command::new("chromium").arg("--version").output().is_err() {
-        return report_skip("chromium is not installed");
-    }
-    let cluster = Cluster::start(&["--storage", "memory"]).await;
-    let profile = tempfile::tempdir().unwrap();
-    let mut browser = std::process::Command::new("chromium");
-    browser.args([
-        "--headless",
-        "--disable-gpu",
-        "--disable-quic",
-        "--no-first-run",
-        "--disable-background-networking",
-    ]);
-    browser.args(["--disable-component-update", "--disable-sync", "--virtual-time-budget=3000", "--dump-dom"]);
-    // Chromium refuses to run its sandbox as root.
-    browser.args(rustix::process::geteuid().is_root().then_some("--no-sandbox"));
-    browser.arg(format!("--user-data-dir={}", profile.path().display()));
-    browser.arg(format!("http://{}/", cluster.field(0, "admin")));
-
-    let page = String::from_utf8(output(browser).await.stdout).unwrap();
-    assert!(!page.contains("is not responding"), "{page}");
-    for cell in ["data-label=\"Member\">n1<", "data-label=\"Namespace\">default<", "data-label=\"To n2\""] {
-        assert!(page.contains(cell), "{cell} is not in {page}");
     }
 }
 

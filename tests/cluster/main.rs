@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, reason = "this crate is tests only")]
 
 mod atomic_cluster;
+mod browser;
 #[path = "../support/cargo.rs"]
 mod cargo;
 #[path = "../support/certs.rs"]
@@ -70,6 +71,7 @@ mod secrets;
 mod split;
 mod standby;
 mod startup;
+mod status_page;
 mod storage;
 mod tombstones;
 mod transfers;

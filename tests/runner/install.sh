@@ -100,7 +100,7 @@ install_for() {
             npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$tools" \
                 ioredis@6 redis@5 redlock@4 rate-limiter-flexible@11
             ;;
-        browser) install_packages chromium ;;
+        browser) install_packages chromium redis-server ;;
         netem) install_packages redis-server iproute2 nftables python3 ;;
         containers)
             install_packages redis-server iproute2 nftables

@@ -90,6 +90,10 @@ pub(crate) async fn handle(method: &Method, path: &str, accepts_html: bool, stat
         ("/", _) => response(StatusCode::OK, TEXT, INDEX.to_owned()),
         ("/page.css", _) => page(CSS, include_str!("page/page.css")),
         ("/page.js", _) => page(SCRIPT, include_str!("page/page.js")),
+        ("/charts.js", _) => page(SCRIPT, include_str!("page/charts.js")),
+        ("/dom.js", _) => page(SCRIPT, include_str!("page/dom.js")),
+        ("/format.js", _) => page(SCRIPT, include_str!("page/format.js")),
+        ("/tables.js", _) => page(SCRIPT, include_str!("page/tables.js")),
         ("/health/live", _) => json_response(StatusCode::OK, &json!({"live": true})),
         ("/health/ready", node) => ready(&node.map_or_else(|| state.startup_status(), Observer::not_ready_reasons)),
         ("/cluster" | "/health" | "/health/safe-to-stop" | "/metrics" | "/status" | "/log", None) => {
@@ -193,7 +197,7 @@ mod tests {
         assert!(!accepts_html(&accepts("*/*")) && !accepts_html(&HeaderMap::new()));
         let state = AdminState::default();
         let mut files = vec!["/".to_owned()];
-        let mut file_count = 0;
+        let mut seen = std::collections::BTreeSet::new();
         while let Some(path) = files.pop() {
             let reply = handle(&Method::GET, &path, true, &state).await;
             assert_eq!(reply.status(), 200, "{path}");
@@ -201,11 +205,11 @@ mod tests {
             let text = reply.into_body();
             assert!(!text.replace("http://www.w3.org/2000/svg", "").contains("://"), "{path} names another host");
             assert!(!text.contains("innerHTML") && !text.contains("style=") && !text.contains("onclick"), "{path}");
-            let named = ["page.css", "page.js"].into_iter().filter(|file| path == "/" && text.contains(file));
-            files.extend(named.map(|file| format!("/{file}")));
-            file_count += 1;
+            let named = text.split('"').filter(|quoted| quoted.ends_with(".css") || quoted.ends_with(".js"));
+            let paths = named.map(|file| format!("/{}", file.trim_start_matches("./")));
+            files.extend(paths.filter(|path| seen.insert(path.clone())));
         }
-        assert_eq!(file_count, 3);
+        assert_eq!(seen.len(), 6, "{seen:?}");
     }
 
     #[tokio::test]
