@@ -36,7 +36,14 @@ const STEP_MIN: f64 = 300.0;
 /// because quinn paces packets at one window per round trip.
 const HEADROOM: f64 = 4.0;
 /// The share of the delivered bytes that is sent while the path is drained.
-const DRAIN_SHARE: f64 = 0.85;
+const DRAIN_SHARE: f64 = 0.8;
+/// A drain is this many times as long as other samples, so that it rarely falls between two bursts of losses.
+const DRAIN_LENGTH: u32 = 2;
+/// The weight of a drain that measures less than the known random loss. It may merely have missed the bursts.
+const DRAIN_WEIGHT: f64 = 0.25;
+/// The share of the safe rate that outlasts a drain. If bursts have lowered the window by mistake, the losses below the
+/// earlier rate then correct the random loss.
+const SAFE_RATE_DECAY: f64 = 0.9;
 /// The share of the useful window that remains when a queue persists, so that the queue empties.
 const QUEUE_SHARE: f64 = 0.9;
 /// The share of the window that remains after an ECN mark, as in Cubic.
@@ -73,7 +80,7 @@ pub(crate) struct Capacity {
     gain: f64,
     /// The share of bytes that the path may lose at any rate.
     random_loss: f64,
-    /// A rate that leaves the path room, going by what it has delivered before the last drain. In bytes per second.
+    /// A rate that leaves the path room, going by what it has delivered before recent drains. In bytes per second.
     safe_rate: f64,
     delay: QueueDelay,
     sampler: Sampler,
@@ -104,6 +111,11 @@ impl Capacity {
         self.window = self.window.max(window);
     }
 
+    /// Checks whether a packet with this round-trip time has waited in a queue.
+    pub(crate) fn is_queued(&self, rtt: Duration) -> bool {
+        self.delay.unqueued_share(rtt) < 1.0
+    }
+
     /// Checks whether all recent samples have waited in a long queue.
     pub(crate) fn has_long_queue(&self) -> bool {
         self.persists(|outcome| self.delay.unqueued_share(outcome.rtt) < LONG_QUEUE_SHARE)
@@ -116,7 +128,8 @@ impl Capacity {
 
     /// Records an acknowledged packet. `is_limited` tells whether the sender has more to send than the window allows.
     pub(crate) fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, is_limited: bool, windows: Windows) {
-        if let Some(sample) = self.sampler.take_complete(now) {
+        let length = if self.drain_window.is_some() { DRAIN_LENGTH } else { 1 };
+        if let Some(sample) = self.sampler.take_complete(now, length) {
             if let Some(rate) = self.delay.add(&sample) {
                 // What looked like a queue was a longer route, which needs a larger window for the same rate.
                 self.raise(rate * sample.min_rtt.as_secs_f64() / (1.0 - sample.loss()));
@@ -141,7 +154,7 @@ impl Capacity {
         if self.sampler.covers(sent) {
             self.window = (self.window() * MARK_SHARE).max(windows.min);
             self.drain_window = None;
-            self.gain = GAIN_MIN;
+            self.gain = (self.gain / 2.0).max(GAIN_MIN);
             self.history.clear();
             self.sampler.restart(now);
         }
@@ -167,12 +180,18 @@ impl Capacity {
         if self.useful_share(outcome) >= 1.0 - tolerance {
             let needed = if sample.is_limited { HEADROOM * sample.delivered() } else { 0.0 };
             let grown = self.window + (self.window * self.gain).max(STEP_MIN);
+            // While Reno keeps the window higher, the sample has not tested the model's.
+            if self.window.ceil() >= windows.current {
+                self.gain = (self.gain * GAIN_RISE).min(GAIN_MAX);
+            }
             // Reno may have found more capacity, and would itself keep half of it after a loss.
             self.raise(grown.max(windows.current / 2.0).min(needed.max(windows.ample)));
-            self.gain = (self.gain * GAIN_RISE).min(GAIN_MAX);
         } else if sample.is_limited && self.persists(|outcome| outcome.loss > self.random_loss + tolerance) {
             self.drain_window = Some((sample.delivered() * unqueued_share * DRAIN_SHARE).max(windows.min));
             self.sampler.restart(now);
+        } else if self.gain >= GAIN_MAX && outcome.loss > RANDOM_LOSS_MAX {
+            // The last doubling has probably overshot. If not, the next sample repeats it.
+            self.window = (self.window / 2.0).max(windows.ample).min(self.window);
         } else if unqueued_share < 1.0 {
             self.gain = (self.gain / 2.0).max(GAIN_MIN);
             let best_share = self.highest(|outcome| self.delay.unqueued_share(outcome.rtt));
@@ -191,7 +210,7 @@ impl Capacity {
         let is_drained =
             windows.current * DRAIN_SHARE <= self.window() && self.delay.unqueued_share(sample.min_rtt) >= 1.0;
         if measured < self.random_loss {
-            self.random_loss = self.random_loss.midpoint(measured);
+            self.random_loss += (measured - self.random_loss) * DRAIN_WEIGHT;
         } else if is_drained {
             self.random_loss = measured;
         }
@@ -199,9 +218,10 @@ impl Capacity {
         // If the random loss explains the history, the shares are one and the window is restored. The more was wasted, the
         // further the window falls below the capacity, and the more slowly it returns.
         let best_share = self.highest(|outcome| self.useful_share(*outcome));
-        let share = self.history.iter().map(|outcome| self.useful_share(*outcome)).sum::<f64>() / HISTORY as f64;
-        self.safe_rate = self.highest(|outcome| outcome.delivery_rate) * DRAIN_SHARE;
-        self.window = (self.window * best_share * share).max(windows.min);
+        let share = self.mean(|outcome| self.useful_share(*outcome));
+        self.safe_rate =
+            (self.mean(|outcome| outcome.delivery_rate) * DRAIN_SHARE).max(self.safe_rate * SAFE_RATE_DECAY);
+        self.window = (self.window * best_share * share).max(self.window().min(self.window));
         self.gain = (self.gain / 2.0 * share.powi(8)).max(GAIN_MIN);
         self.drain_window = None;
         self.history.clear();
@@ -211,6 +231,10 @@ impl Capacity {
     fn useful_share(&self, outcome: Outcome) -> f64 {
         let delivered_share = ((1.0 - outcome.loss) / (1.0 - self.random_loss)).min(1.0);
         delivered_share * self.delay.unqueued_share(outcome.rtt)
+    }
+
+    fn mean(&self, value: impl Fn(&Outcome) -> f64) -> f64 {
+        self.history.iter().map(value).sum::<f64>() / self.history.len() as f64
     }
 
     fn highest(&self, value: impl Fn(&Outcome) -> f64) -> f64 {

@@ -3,7 +3,7 @@
 //! TCP Reno shrinks its window on every loss, so at 50 ms RTT and 3% loss it would send only a handful of packets per round
 //! trip. As in Compound TCP, the window therefore has two sources, and the larger one applies:
 //!
-//! - Reno sees every loss and every ECN mark. It claims a fair share of a queue that other flows keep filled.
+//! - [`crate::reno`] sees every loss and every ECN mark. It claims a fair share of a queue that other flows keep filled.
 //! - [`crate::capacity`] models what the path carries without a queue. It uses the capacity that Reno leaves idle.
 //!
 //! Retransmission remains QUIC's responsibility.
@@ -12,14 +12,17 @@ use std::any::Any;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quinn::congestion::{Controller, ControllerFactory, NewReno, NewRenoConfig};
+use quinn::congestion::{Controller, ControllerFactory};
 use quinn_proto::RttEstimator;
 
 use crate::capacity::{Capacity, Windows};
 use crate::limits;
+use crate::reno::Reno;
 
 /// The smallest window, in packets. Fewer would leave most losses to a timeout.
 const WINDOW_PACKETS_MIN: f64 = 4.0;
+/// The share of a full queue's RTT at which Reno backs off as if it had lost a packet.
+const FULL_SHARE: f64 = 0.95;
 /// A path whose RTT is at least this long counts as far.
 const FAR_RTT: Duration = Duration::from_millis(5);
 /// The length of one RTT measurement period. Paths change, so the minimum RTT is taken over only the current and the
@@ -29,9 +32,8 @@ const PERIOD: Duration = Duration::from_secs(10);
 /// What a connection's controller has learned about the current path.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct PathState {
-    /// Whether the path has high latency. This uses the minimum RTT, because most RTT samples are too high when the
-    /// process at either end is busy.
-    pub(crate) is_far: bool,
+    /// The recent minimum RTT, which is zero before the first acknowledgement.
+    pub(crate) min_rtt: Duration,
     /// Whether the path has a queue, or has turned out to be slow.
     pub(crate) is_congested: bool,
     /// The typical duration of a burst of losses, which is zero if losses are independent.
@@ -44,12 +46,18 @@ impl PathState {
     pub(crate) fn of(controller: Box<dyn Controller>) -> Self {
         controller.into_any().downcast::<LossTolerant>().map_or_else(|_| Self::default(), |path| path.state())
     }
+
+    /// Returns whether the path has high latency. This uses the minimum RTT, because most RTT samples are too high when
+    /// the process at either end is busy.
+    pub(crate) fn is_far(self) -> bool {
+        self.min_rtt >= FAR_RTT
+    }
 }
 
 /// Returns whether a connection's path has high latency.
 pub(crate) fn is_far(connection: &quinn::Connection) -> bool {
     // Check quinn's own RTT estimate first, which is cheaper and settles the question for most connections.
-    connection.rtt() >= FAR_RTT && PathState::of(connection.congestion_state()).is_far
+    connection.rtt() >= FAR_RTT && PathState::of(connection.congestion_state()).is_far()
 }
 
 /// Returns the number of bytes that the peer has acknowledged on the connection's current path.
@@ -59,19 +67,11 @@ pub(crate) fn acked_bytes(connection: &quinn::Connection) -> u64 {
 
 /// Creates the congestion controllers of one endpoint.
 #[derive(Debug, Clone)]
-pub(crate) struct LossTolerantConfig(Arc<NewRenoConfig>);
+pub(crate) struct LossTolerantFactory;
 
-impl Default for LossTolerantConfig {
-    fn default() -> Self {
-        let mut reno = NewRenoConfig::default();
-        reno.initial_window(limits::INITIAL_WINDOW);
-        Self(Arc::new(reno))
-    }
-}
-
-impl ControllerFactory for LossTolerantConfig {
+impl ControllerFactory for LossTolerantFactory {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
-        Box::new(LossTolerant::new(self.0.clone(), now, current_mtu))
+        Box::new(LossTolerant::new(now, current_mtu))
     }
 }
 
@@ -104,13 +104,34 @@ impl MinRtt {
     }
 }
 
+/// Notices when a queue is about to overflow again. A full queue may drop only the packets of flows that are not paced, so
+/// a paced sender that waited for its own losses would crowd them out.
+#[derive(Debug, Clone, Default)]
+struct Overflow {
+    /// The smoothed RTT at the last acknowledgement.
+    rtt: Duration,
+    /// The smoothed RTT at the last loss behind a queue.
+    full_rtt: Option<Duration>,
+}
+
+impl Overflow {
+    /// Records the smoothed RTT. Returns whether it has just come close to that of a full queue.
+    fn is_approached(&mut self, rtt: Duration) -> bool {
+        let previous = std::mem::replace(&mut self.rtt, rtt);
+        self.full_rtt.is_some_and(|full| rtt > previous && (previous..rtt).contains(&full.mul_f64(FULL_SHARE)))
+    }
+}
+
 /// The congestion controller of one path.
 #[derive(Debug, Clone)]
 struct LossTolerant {
-    reno: NewReno,
+    reno: Reno,
     capacity: Capacity,
+    overflow: Overflow,
     min_rtt: MinRtt,
     mtu: u16,
+    /// The bytes in flight after the last acknowledgement.
+    in_flight: u64,
     acked_bytes: u64,
     /// Whether persistent congestion was reported and nothing has been acknowledged since.
     has_persistent_congestion: bool,
@@ -123,12 +144,14 @@ fn ample_window(mtu: u16) -> u64 {
 }
 
 impl LossTolerant {
-    fn new(config: Arc<NewRenoConfig>, now: Instant, mtu: u16) -> Self {
+    fn new(now: Instant, mtu: u16) -> Self {
         Self {
-            reno: NewReno::new(config, now, mtu),
+            reno: Reno::new(limits::INITIAL_WINDOW),
             capacity: Capacity::new(now, ample_window(mtu) as f64),
+            overflow: Overflow::default(),
             min_rtt: MinRtt::new(now),
             mtu,
+            in_flight: 0,
             acked_bytes: 0,
             has_persistent_congestion: false,
         }
@@ -144,7 +167,7 @@ impl LossTolerant {
 
     fn state(&self) -> PathState {
         PathState {
-            is_far: self.min_rtt.get().is_some_and(|rtt| rtt >= FAR_RTT),
+            min_rtt: self.min_rtt.get().unwrap_or_default(),
             is_congested: self.capacity.has_long_queue() || self.window() < ample_window(self.mtu),
             burst: self.capacity.burst(),
             acked_bytes: self.acked_bytes,
@@ -159,7 +182,16 @@ impl Controller for LossTolerant {
         // Unlike the packet's own RTT, the smoothed one excludes the time for which the peer delays acknowledgements.
         self.min_rtt.add(now, now.saturating_duration_since(sent).min(rtt.get()));
         self.capacity.on_ack(now, sent, bytes, !app_limited, self.windows());
-        self.reno.on_ack(now, sent, bytes, app_limited, rtt);
+        if !app_limited {
+            self.reno.grow(sent, bytes, self.mtu);
+        }
+        if self.overflow.is_approached(rtt.get()) && self.capacity.is_queued(rtt.get()) {
+            self.reno.back_off(now, sent, self.in_flight, self.mtu);
+        }
+    }
+
+    fn on_end_acks(&mut self, _now: Instant, in_flight: u64, _app_limited: bool, _largest_acked: Option<u64>) {
+        self.in_flight = in_flight;
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
@@ -171,8 +203,11 @@ impl Controller for LossTolerant {
             self.capacity.on_mark(now, sent, self.windows());
         } else {
             self.capacity.on_loss(sent, lost_bytes);
+            if self.capacity.is_queued(self.overflow.rtt) {
+                self.overflow.full_rtt = Some(self.overflow.rtt);
+            }
         }
-        self.reno.on_congestion_event(now, sent, is_persistent, lost_bytes);
+        self.reno.back_off(now, sent, self.in_flight, self.mtu);
     }
 
     fn on_mtu_update(&mut self, new_mtu: u16) {
@@ -180,13 +215,12 @@ impl Controller for LossTolerant {
         self.mtu = new_mtu;
         let windows = self.windows();
         self.capacity.raise(if is_slow { windows.min } else { windows.ample });
-        self.reno.on_mtu_update(new_mtu);
     }
 
     #[expect(clippy::cast_possible_truncation, reason = "the conversion saturates")]
     fn window(&self) -> u64 {
         if self.has_persistent_congestion {
-            return self.reno.window();
+            return 2 * u64::from(self.mtu);
         }
         self.reno.window().max(self.capacity.window() as u64)
     }
@@ -196,7 +230,7 @@ impl Controller for LossTolerant {
     }
 
     fn initial_window(&self) -> u64 {
-        self.reno.initial_window()
+        limits::INITIAL_WINDOW
     }
 
     fn into_any(self: Box<Self>) -> Box<dyn Any> {
@@ -212,7 +246,7 @@ mod tests {
 
     fn path() -> (LossTolerant, Instant) {
         let now = tokio::time::Instant::now().into_std();
-        (LossTolerant::new(LossTolerantConfig::default().0, now, 1_200), now + MS)
+        (LossTolerant::new(now, 1_200), now + MS)
     }
 
     #[test]

@@ -6,12 +6,17 @@ use crate::sample::{SAMPLE_WEIGHT, Sample};
 
 /// Allowance for delayed acknowledgements and scheduling, which lengthen a round trip without a queue.
 const SLACK: Duration = Duration::from_millis(5);
+/// The fraction of the round trip that is allowed in addition, because a long route varies more.
+const SLACK_DIVISOR: u32 = 16;
 /// A delay is no queue if it stays the same when the sender sends only this share of what the path can deliver.
 const SLOWDOWN: f64 = 0.75;
+/// The number of samples for which the delay must stay the same. Flows that share a full queue can keep it full for a few.
+const PLATEAU_SAMPLES_MIN: u32 = 4;
 
 /// Consecutive samples with about the same round-trip time.
 #[derive(Debug, Clone, Copy)]
 struct Plateau {
+    samples: u32,
     lowest_rtt: Duration,
     highest_rtt: Duration,
     lowest_sending_rate: f64,
@@ -21,6 +26,7 @@ struct Plateau {
 impl Plateau {
     fn of(sample: &Sample) -> Self {
         Self {
+            samples: 1,
             lowest_rtt: sample.min_rtt,
             highest_rtt: sample.min_rtt,
             lowest_sending_rate: sample.sending_rate(),
@@ -30,6 +36,7 @@ impl Plateau {
 
     fn join(self, other: Self) -> Self {
         Self {
+            samples: self.samples.saturating_add(other.samples),
             lowest_rtt: self.lowest_rtt.min(other.lowest_rtt),
             highest_rtt: self.highest_rtt.max(other.highest_rtt),
             lowest_sending_rate: self.lowest_sending_rate.min(other.lowest_sending_rate),
@@ -58,17 +65,22 @@ impl QueueDelay {
     pub(crate) fn add(&mut self, sample: &Sample) -> Option<f64> {
         let rtt = sample.min_rtt;
         self.base = self.base.min(rtt);
-        // The step is limited, so that a queue that fills or empties quickly does not pass for jitter.
-        let step = self.previous.replace(rtt).map_or(Duration::ZERO, |previous| previous.abs_diff(rtt));
-        self.jitter = self.jitter.mul_f64(1.0 - SAMPLE_WEIGHT) + step.min(self.slack()).mul_f64(SAMPLE_WEIGHT);
+        // Jitter falls as often as it rises, whereas a queue grows steadily and empties at once. Only a limited fall
+        // therefore counts, for both directions.
+        let fall = self.previous.replace(rtt).map_or(Duration::ZERO, |previous| previous.saturating_sub(rtt));
+        let step = 2 * fall.min(self.slack());
+        self.jitter = self.jitter.mul_f64(1.0 - SAMPLE_WEIGHT) + step.mul_f64(SAMPLE_WEIGHT);
 
         // The base does not expire, or a bulk transfer would accept its own queue. It rises only on evidence of a longer
         // route: a queue shrinks when its sender slows down, and a route does not.
         let latest = Plateau::of(sample);
         let joined = self.plateau.map(|plateau| plateau.join(latest));
-        let plateau = joined.filter(|joined| joined.highest_rtt <= joined.lowest_rtt + self.slack()).unwrap_or(latest);
+        let plateau =
+            joined.filter(|joined| joined.highest_rtt <= joined.lowest_rtt + self.slack() + SLACK).unwrap_or(latest);
         self.plateau = Some(plateau);
-        if plateau.lowest_sending_rate >= SLOWDOWN * plateau.highest_delivery_rate {
+        if plateau.samples < PLATEAU_SAMPLES_MIN
+            || plateau.lowest_sending_rate >= SLOWDOWN * plateau.highest_delivery_rate
+        {
             return None;
         }
         let is_longer = self.unqueued_share(plateau.lowest_rtt) < 1.0;
@@ -82,6 +94,6 @@ impl QueueDelay {
     }
 
     fn slack(&self) -> Duration {
-        SLACK + self.jitter
+        SLACK + self.jitter + self.base / SLACK_DIVISOR
     }
 }

@@ -68,6 +68,7 @@ mod nagle;
 pub mod pem;
 mod pending;
 mod record_key;
+mod reno;
 mod reply;
 mod sample;
 mod transit;

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use crate::congestion::PathState;
 use crate::duplication::{Allowance, Allowances};
+use crate::limits::ACK_DELAY_MAX;
 
 /// The minimum time between two updates.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(125);
@@ -33,6 +34,8 @@ const QUIET_PERIOD: Duration = Duration::from_secs(10);
 const DUPLICATION_PERIOD: Duration = Duration::from_secs(60);
 /// The time without duplicates after a sign of congestion.
 const CONGESTION_PAUSE: Duration = Duration::from_secs(1);
+/// Duplication does not start while the smoothed RTT exceeds the minimum by this fraction.
+const START_DELAY_DIVISOR: u32 = 3;
 /// The number of typical bursts of loss by which a duplicate follows its original. Few bursts last that long.
 const SPACING_BURSTS: u32 = 2;
 /// The spacing is at most this fraction of the round trip, because a later duplicate gains little over a retransmission.
@@ -165,7 +168,9 @@ impl LossEstimate {
 
         let path = path();
         let is_light = sent_bytes as f64 <= ALLOWANCE as f64 * elapsed.div_duration_f64(UPDATE_INTERVAL);
-        let has_room = is_light && path.is_far && !path.is_congested;
+        let has_room = is_light && path.is_far() && !path.is_congested;
+        // The controller needs a few round trips to recognize a queue, whose first losses must not start duplication.
+        let may_start = has_room && stats.path.rtt < path.min_rtt + path.min_rtt / START_DELAY_DIVISOR + ACK_DELAY_MAX;
         let is_quiet = self.last_loss.is_none_or(|noticed| now >= noticed + QUIET_PERIOD);
         self.duplication = match self.duplication {
             Duplication::On { .. } if !has_room => Duplication::Off { ignore_losses_until: now + CONGESTION_PAUSE },
@@ -173,7 +178,7 @@ impl LossEstimate {
             Duplication::On { until } if now >= until || is_quiet => {
                 Duplication::Off { ignore_losses_until: now + 2 * stats.path.rtt }
             }
-            Duplication::Off { .. } if has_room => Duplication::On { until: now + DUPLICATION_PERIOD },
+            Duplication::Off { .. } if may_start => Duplication::On { until: now + DUPLICATION_PERIOD },
             unchanged => unchanged,
         };
 

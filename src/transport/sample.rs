@@ -119,12 +119,12 @@ impl Sampler {
         }
     }
 
-    /// Returns the current sample and starts the next, if it is complete. A sample ends between two acknowledgements, so
-    /// that it includes the losses that its last one has revealed.
-    pub(crate) fn take_complete(&mut self, now: Instant) -> Option<Sample> {
+    /// Returns the current sample and starts the next, if it has `length` times the minimum size. A sample ends between
+    /// two acknowledgements, so that it includes the losses that its last one has revealed.
+    pub(crate) fn take_complete(&mut self, now: Instant, length: u32) -> Option<Sample> {
         let is_complete = now > self.last_ack
-            && self.sample.duration > self.sample.min_rtt
-            && self.sample.packets() >= SAMPLE_PACKETS;
+            && self.sample.duration > self.sample.min_rtt.saturating_mul(length)
+            && self.sample.packets() >= SAMPLE_PACKETS * f64::from(length);
         if !is_complete {
             return None;
         }

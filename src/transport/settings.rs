@@ -21,7 +21,7 @@ use ring::{hkdf, hmac};
 use rustls::crypto::CryptoProvider;
 use siphasher::sip::SipHasher13;
 
-use crate::congestion::LossTolerantConfig;
+use crate::congestion::LossTolerantFactory;
 use crate::limits;
 use crate::tls::{ALPN, DUPLEX, TlsError, TlsMaterial, WallClock};
 
@@ -181,7 +181,7 @@ impl<'a> QuicSource<'a> {
             .stream_receive_window(VarInt::from_u32(limits::STREAM_RECEIVE_WINDOW))
             .receive_window(VarInt::from_u32(limits::RECEIVE_WINDOW))
             .send_window(u64::try_from(limits::SEND_WINDOW).unwrap_or(u64::MAX))
-            .congestion_controller_factory(Arc::new(LossTolerantConfig::default()))
+            .congestion_controller_factory(Arc::new(LossTolerantFactory))
             // Datagrams are only keepalive probes (see `keepalive`). They are never read; new ones evict old ones.
             .datagram_receive_buffer_size(Some(limits::KEEPALIVE_BUFFER));
 

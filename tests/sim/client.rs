@@ -22,6 +22,7 @@ const CONDITIONS: Conditions = Conditions {
     duplication: 0.0,
     reordering: 0.0,
     blocked: false,
+    burst: Duration::ZERO,
     rate_limit: None,
     bandwidth: None,
 };

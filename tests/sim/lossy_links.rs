@@ -99,6 +99,26 @@ fn ordinary_namespace_stays_fast() {
     }
 }
 
+// This needs duplicates that follow their originals after the end of a burst.
+#[test]
+fn writes_stay_fast_with_bursts_of_loss() {
+    simulate(6, 0.0, |simulation| async move {
+        let rtt = Duration::from_millis(50);
+        let cluster = start(simulation, rtt, Setup::default()).await;
+        let client = local_client(&cluster).await;
+        for (one, other) in [(1, 2), (1, 3), (2, 3)] {
+            cluster.network.set_both(address(one).ip(), address(other).ip(), |link| {
+                link.loss = 0.1;
+                link.burst = Duration::from_millis(10);
+            });
+        }
+        load(&client, Operation::Write, 5).await;
+        let p99 = load(&client, Operation::Write, 10).await.div_duration_f64(rtt);
+        println!("the p99 is {p99:.2} round trips");
+        assert!(p99 < 2.0, "{p99}");
+    });
+}
+
 #[test]
 fn atomic_namespace_fails_no_request() {
     simulate(2, 0.0, |simulation| async move {

@@ -40,6 +40,8 @@ pub(crate) struct Conditions {
     pub(crate) jitter: Duration,
     /// The probability that a packet is lost.
     pub(crate) loss: f64,
+    /// The mean duration of a burst of losses, or zero if losses are independent.
+    pub(crate) burst: Duration,
     /// The probability that a packet arrives twice.
     pub(crate) duplication: f64,
     /// The probability that a packet gets an extra delay, so that later packets can overtake it.
@@ -59,6 +61,7 @@ impl Default for Conditions {
             latency: Duration::from_millis(1),
             jitter: Duration::ZERO,
             loss: 0.0,
+            burst: Duration::ZERO,
             duplication: 0.0,
             reordering: 0.0,
             blocked: false,
@@ -81,6 +84,8 @@ struct LinkStats {
     refilled_at: Instant,
     /// The time at which the last queued packet has been transmitted.
     busy_until: Instant,
+    /// The time of the last packet, and whether a burst has taken it.
+    last_packet: (Instant, bool),
     sent: u32,
     lost: u32,
     /// The bytes sent, including IP and UDP headers.
@@ -88,6 +93,18 @@ struct LinkStats {
 }
 
 impl LinkStats {
+    /// Decides whether a packet is lost at random, given a uniform `draw`. Bursts follow the two-state model of Gilbert.
+    fn is_lost(&mut self, link: &Conditions, now: Instant, draw: f64) -> bool {
+        if link.burst.is_zero() {
+            return draw < link.loss;
+        }
+        let (last_sent, was_lost) = self.last_packet;
+        let memory = (-(now - last_sent).div_duration_f64(link.burst) / (1.0 - link.loss)).exp();
+        let is_lost = draw < link.loss + (f64::from(was_lost) - link.loss) * memory;
+        self.last_packet = (now, is_lost);
+        is_lost
+    }
+
     /// Counts a packet and returns whether it is lost, either because `already_lost` is set or because of the policer.
     fn count_packet(&mut self, link: &Conditions, now: Instant, already_lost: bool, bytes: usize) -> bool {
         self.bytes += u64::try_from(bytes + 28).unwrap_or(u64::MAX);
@@ -337,10 +354,19 @@ impl State {
         let mut chance = || self.rng.random::<f64>();
         let [loss, duplication, reordering, jitter, extra_delay] = std::array::from_fn(|_| chance());
         let now = Instant::now();
-        let fresh = LinkStats { tokens: BURST, refilled_at: now, busy_until: now, sent: 0, lost: 0, bytes: 0 };
+        let fresh = LinkStats {
+            tokens: BURST,
+            refilled_at: now,
+            busy_until: now,
+            last_packet: (now, false),
+            sent: 0,
+            lost: 0,
+            bytes: 0,
+        };
         let stats = self.stats.entry(pair).or_insert(fresh);
         let is_queue_full = stats.busy_until > now + QUEUE_TIME;
-        let already_lost = link.blocked || is_queue_full || loss < link.loss || packet.bytes.len() > PAYLOAD_MAX;
+        let already_lost =
+            stats.is_lost(&link, now, loss) || link.blocked || is_queue_full || packet.bytes.len() > PAYLOAD_MAX;
         if stats.count_packet(&link, now, already_lost, packet.bytes.len()) {
             return false;
         }
