@@ -161,7 +161,7 @@ impl ClientBuilder {
     }
 
     /// Sets whether packets are sent twice on links with random loss, so that requests rarely wait for a retransmission.
-    /// This costs up to 512 KiB/s per connection. Defaults to `true`.
+    /// This costs up to 2 MiB/s per connection. Defaults to `true`.
     #[must_use]
     pub fn duplicate_packets(mut self, duplicate_packets: bool) -> Self {
         self.duplicate_packets = duplicate_packets;

@@ -37,26 +37,48 @@ pub(crate) struct Allowance {
     remaining_bytes: usize,
     /// The time by which a duplicate follows its original, so that one burst of losses does not take both.
     spacing: Duration,
-    duplicated_packets: u64,
+    /// The size from which a transmission gets two duplicates.
+    tripled_from: Option<usize>,
+    copied: CopiedPackets,
+}
+
+/// The numbers of packets that have left together with one duplicate, and with two. Only these hide a loss from QUIC,
+/// which usually notices the gap before a later duplicate fills it.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct CopiedPackets {
+    pub(crate) doubled: u64,
+    pub(crate) tripled: u64,
+}
+
+/// The further copies of one transmission.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Duplicates {
+    pub(crate) count: usize,
+    pub(crate) delay: Duration,
 }
 
 impl Allowance {
-    pub(crate) fn new(bytes: usize, spacing: Duration) -> Self {
+    /// Allows duplicates for `bytes` of original packets.
+    pub(crate) fn new(bytes: usize, spacing: Duration, tripled_from: Option<usize>) -> Self {
         let spacing = if spacing < SPACING_MIN { Duration::ZERO } else { spacing };
-        Self { remaining_bytes: bytes, spacing, duplicated_packets: 0 }
+        let tripled_from = tripled_from.filter(|_| spacing.is_zero());
+        Self { remaining_bytes: bytes, spacing, tripled_from, copied: CopiedPackets::default() }
     }
 
-    /// Charges a duplicate. Returns its delay, or `None` if the allowance does not cover it.
-    pub(crate) fn spend(&mut self, bytes: usize, packets: usize) -> Option<Duration> {
+    /// Charges a transmission. Returns its duplicates, or `None` if the allowance does not cover it.
+    pub(crate) fn spend(&mut self, bytes: usize, packets: usize) -> Option<Duplicates> {
         self.remaining_bytes = self.remaining_bytes.checked_sub(bytes)?;
-        self.duplicated_packets += packets as u64;
-        Some(self.spacing)
+        let is_tripled = self.tripled_from.is_some_and(|size| bytes >= size);
+        if is_tripled {
+            self.copied.tripled += packets as u64;
+        } else if self.spacing.is_zero() {
+            self.copied.doubled += packets as u64;
+        }
+        Some(Duplicates { count: if is_tripled { 2 } else { 1 }, delay: self.spacing })
     }
 
-    /// Returns the number of packets whose duplicate has left together with them. Only these hide a loss from QUIC,
-    /// which usually notices the gap before a later duplicate fills it.
-    pub(crate) fn paired_packets(&self) -> u64 {
-        if self.spacing.is_zero() { self.duplicated_packets } else { 0 }
+    pub(crate) fn copied_packets(&self) -> CopiedPackets {
+        self.copied
     }
 }
 
@@ -81,7 +103,7 @@ impl Allowances {
         allowance
     }
 
-    fn spend(&self, transmit: &Transmit<'_>) -> Option<Duration> {
+    fn spend(&self, transmit: &Transmit<'_>) -> Option<Duplicates> {
         if !self.has_entries.load(Ordering::Relaxed) {
             return None;
         }
@@ -101,10 +123,12 @@ pub(crate) struct DuplicatingSocket {
     pub(crate) runtime: Arc<dyn Runtime>,
 }
 
-fn send_duplicate(socket: &dyn AsyncUdpSocket, transmit: &Transmit<'_>, counters: &NetCounters) {
-    // If the send buffer is full, the duplicate is dropped. Reporting that would make quinn repeat the original.
-    if socket.try_send(transmit).is_ok() {
-        counters.bytes_duplicated.count(transmit.contents.len());
+fn send_duplicates(socket: &dyn AsyncUdpSocket, transmit: &Transmit<'_>, count: usize, counters: &NetCounters) {
+    for _ in 0..count {
+        // If the send buffer is full, the duplicate is dropped. Reporting that would make quinn repeat the original.
+        if socket.try_send(transmit).is_ok() {
+            counters.bytes_duplicated.count(transmit.contents.len());
+        }
     }
 }
 
@@ -115,9 +139,9 @@ impl AsyncUdpSocket for DuplicatingSocket {
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         self.inner.try_send(transmit)?;
-        let Some(spacing) = self.allowances.spend(transmit) else { return Ok(()) };
-        if spacing.is_zero() {
-            send_duplicate(&*self.inner, transmit, &self.counters);
+        let Some(Duplicates { count, delay }) = self.allowances.spend(transmit) else { return Ok(()) };
+        if delay.is_zero() {
+            send_duplicates(&*self.inner, transmit, count, &self.counters);
             return Ok(());
         }
 
@@ -126,9 +150,9 @@ impl AsyncUdpSocket for DuplicatingSocket {
         let socket = self.inner.clone();
         let counters = self.counters.clone();
         self.runtime.spawn(Box::pin(async move {
-            sleep(spacing).await;
+            sleep(delay).await;
             let duplicate = Transmit { destination, ecn, contents: &contents, segment_size, src_ip };
-            send_duplicate(&*socket, &duplicate, &counters);
+            send_duplicates(&*socket, &duplicate, count, &counters);
         }));
         Ok(())
     }

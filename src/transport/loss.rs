@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::congestion::PathState;
-use crate::duplication::{Allowance, Allowances};
+use crate::duplication::{Allowance, Allowances, CopiedPackets};
 use crate::limits::ACK_DELAY_MAX;
 
 /// The minimum time between two updates.
@@ -28,6 +28,11 @@ const PRIOR_PACKETS: f64 = 20.0;
 /// The lowest loss rate at which packets are duplicated. Below it, few requests gain anything, whereas on a link with jitter
 /// every further packet can delay those behind it.
 const DUPLICATION_LOSS_MIN: f64 = 0.006;
+/// The loss rate from which full packets get a second duplicate. Such a packet is part of a longer message, which is late
+/// if any of its packets is. At this rate, two copies leave a fifth of the messages of ten packets late.
+const TRIPLING_LOSS_MIN: f64 = 0.15;
+/// The space that a packet may leave unused and still count as full.
+const FULL_PACKET_SLACK: usize = 32;
 /// The time for which packets are duplicated after a loss.
 const QUIET_PERIOD: Duration = Duration::from_secs(10);
 /// The longest time for which packets are duplicated without a break. A break delays the requests of a few round trips.
@@ -60,8 +65,9 @@ pub struct PathReport {
 #[derive(Debug, Clone, Copy, Default)]
 struct Counts {
     sent: f64,
-    /// The packets among `sent` that were sent twice.
+    /// The packets among `sent` that were sent twice, and those that were sent three times.
     duplicated: f64,
+    tripled: f64,
     /// The packets of which no copy has arrived.
     lost: f64,
     loss_events: f64,
@@ -76,16 +82,21 @@ impl Counts {
         let weight = decay.sqrt();
         self.sent = self.sent * decay + new.sent * weight;
         self.duplicated = self.duplicated * decay + new.duplicated * weight;
+        self.tripled = self.tripled * decay + new.tripled * weight;
         self.lost = self.lost * decay + new.lost * weight;
         self.loss_events = self.loss_events * decay + new.loss_events * weight;
     }
 
-    /// Returns the loss rate `p` of single packets. QUIC reports a duplicated packet as lost only if both copies are,
-    /// so this solves `lost = single * p + duplicated * p²`.
+    /// Returns the loss rate `p` of single packets. QUIC reports a packet as lost only if all its copies are, so this solves
+    /// `lost = single * p + duplicated * p² + tripled * p³` by bisection.
     fn loss(&self) -> f64 {
-        let single = (self.sent - self.duplicated).max(0.0) + PRIOR_PACKETS;
-        let root = (single * single + 4.0 * self.duplicated * self.lost).sqrt();
-        (2.0 * self.lost / (single + root)).min(1.0)
+        let single = (self.sent - self.duplicated - self.tripled).max(0.0) + PRIOR_PACKETS;
+        let (mut low, mut high) = (0.0_f64, 1.0_f64);
+        for _ in 0..24 {
+            let p = low.midpoint(high);
+            if p * (single + p * (self.duplicated + p * self.tripled)) <= self.lost { low = p } else { high = p }
+        }
+        low
     }
 
     /// Returns the loss rate less one standard deviation, because a few losses can be close together by chance.
@@ -133,19 +144,20 @@ impl LossEstimate {
         now >= self.updated + UPDATE_INTERVAL
     }
 
-    /// Adds the packets since the last update, of which `duplicated` were sent twice at once. Returns the allowance until
+    /// Adds the packets since the last update, of which `copied` were sent with duplicates. Returns the allowance until
     /// the next update, if packets are to be duplicated.
     pub(crate) fn update(
         &mut self,
         now: Instant,
         stats: &quinn::ConnectionStats,
-        duplicated: u64,
+        copied: CopiedPackets,
         path: impl FnOnce() -> PathState,
     ) -> Option<Allowance> {
         let elapsed = now.saturating_duration_since(self.updated);
         let new = Counts {
             sent: stats.path.sent_packets.saturating_sub(self.totals.sent_packets) as f64,
-            duplicated: duplicated as f64,
+            duplicated: copied.doubled as f64,
+            tripled: copied.tripled as f64,
             lost: stats.path.lost_packets.saturating_sub(self.totals.lost_packets) as f64,
             loss_events: stats.path.congestion_events.saturating_sub(self.totals.congestion_events) as f64,
         };
@@ -183,7 +195,9 @@ impl LossEstimate {
         };
 
         let spacing = path.burst.saturating_mul(SPACING_BURSTS).min(stats.path.rtt / SPACING_RTT_DIVISOR);
-        matches!(self.duplication, Duplication::On { .. }).then(|| Allowance::new(ALLOWANCE, spacing))
+        let full_packet = usize::from(stats.path.current_mtu).saturating_sub(FULL_PACKET_SLACK);
+        let tripled_from = (self.counts.loss_at_least() >= TRIPLING_LOSS_MIN).then_some(full_packet);
+        matches!(self.duplication, Duplication::On { .. }).then(|| Allowance::new(ALLOWANCE, spacing, tripled_from))
     }
 }
 
@@ -216,9 +230,9 @@ impl LossMonitor {
         }
 
         let previous = state.allowed.take().and_then(|destination| self.allowances.revoke(destination));
-        let duplicated = previous.map_or(0, |allowance| allowance.paired_packets());
+        let copied = previous.map(|allowance| allowance.copied_packets()).unwrap_or_default();
         let path = || PathState::of(quic.congestion_state());
-        if let Some(allowance) = state.estimate.update(now, &quic.stats(), duplicated, path) {
+        if let Some(allowance) = state.estimate.update(now, &quic.stats(), copied, path) {
             let destination = quic.remote_address();
             self.allowances.grant(destination, allowance);
             state.allowed = Some(destination);
@@ -254,10 +268,10 @@ mod tests {
 
     #[test]
     fn estimate_allows_for_duplicates() {
-        for duplicated in [0.0, 5_000.0, 10_000.0] {
-            let lost = (10_000.0 - duplicated) * 0.2 + duplicated * 0.2 * 0.2;
-            let loss = Counts { sent: 10_000.0, duplicated, lost, loss_events: lost }.loss();
-            assert!((0.19..=0.2).contains(&loss), "{loss} with {duplicated} duplicates");
+        for (duplicated, tripled) in [(0.0, 0.0), (5_000.0, 0.0), (10_000.0, 0.0), (2_000.0, 8_000.0)] {
+            let lost = (10_000.0 - duplicated - tripled) * 0.2 + duplicated * 0.04 + tripled * 0.008;
+            let loss = Counts { sent: 10_000.0, duplicated, tripled, lost, loss_events: lost }.loss();
+            assert!((0.19..=0.2).contains(&loss), "{loss} with {duplicated} and {tripled} copied packets");
         }
     }
 
@@ -270,7 +284,7 @@ mod tests {
 
     #[test]
     fn estimate_falls_to_zero_without_traffic() {
-        let mut counts = Counts { sent: 1_000.0, duplicated: 1_000.0, lost: 40.0, loss_events: 40.0 };
+        let mut counts = Counts { sent: 1_000.0, duplicated: 1_000.0, tripled: 0.0, lost: 40.0, loss_events: 40.0 };
         counts.add(14 * HALF_LIFE, Counts::default());
         assert!(counts.loss() < 0.001, "{counts:?}");
     }

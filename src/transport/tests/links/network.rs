@@ -92,9 +92,9 @@ impl Host {
         if let Some(connection) = &self.connection
             && self.loss.is_due(now.into())
         {
-            let duplicated = self.allowance.as_ref().map_or(0, Allowance::paired_packets);
+            let copied = self.allowance.as_ref().map(Allowance::copied_packets).unwrap_or_default();
             let path = || PathState::of(connection.congestion_state().clone_box());
-            self.allowance = self.loss.update(now.into(), &connection.stats(), duplicated, path);
+            self.allowance = self.loss.update(now.into(), &connection.stats(), copied, path);
         }
     }
 }
@@ -291,8 +291,10 @@ impl Network {
             let packet = || Packet { flow, is_forward, ecn: transmit.ecn, bytes: BytesMut::from(&buffer[..]) };
             self.send(packet());
             let allowance = self.host(flow, is_forward).allowance.as_mut();
-            if let Some(spacing) = allowance.and_then(|allowance| allowance.spend(transmit.size, 1)) {
-                self.schedule(now + spacing, Event::Send(packet()));
+            if let Some(duplicates) = allowance.and_then(|allowance| allowance.spend(transmit.size, 1)) {
+                for _ in 0..duplicates.count {
+                    self.schedule(now + duplicates.delay, Event::Send(packet()));
+                }
             }
             buffer.clear();
         }
