@@ -24,7 +24,7 @@ const HISTORY: usize = 3;
 const GAIN_MIN: f64 = 1.0 / 64.0;
 /// The highest gain, which is that of a new path. It doubles the window, like the slow start of TCP.
 const GAIN_MAX: f64 = 1.0;
-/// The lowest gain after a change of the route.
+/// The lowest gain after a change of the route. The more of the delay is new, the higher the gain.
 const GAIN_NEW_ROUTE: f64 = 1.0 / 8.0;
 /// The factor by which the gain rises after each useful sample, so that the window soon finds new capacity.
 const GAIN_RISE: f64 = 1.25;
@@ -130,10 +130,11 @@ impl Capacity {
     pub(crate) fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, is_limited: bool, windows: Windows) {
         let length = if self.drain_window.is_some() { DRAIN_LENGTH } else { 1 };
         if let Some(sample) = self.sampler.take_complete(now, length) {
+            let queued_share = 1.0 - self.delay.unqueued_share(sample.min_rtt);
             if let Some(rate) = self.delay.add(&sample) {
                 // What looked like a queue was a longer route, which needs a larger window for the same rate.
                 self.raise(rate * sample.min_rtt.as_secs_f64() / (1.0 - sample.loss()));
-                self.gain = self.gain.max(GAIN_NEW_ROUTE);
+                self.gain = self.gain.max(queued_share).max(GAIN_NEW_ROUTE);
             }
             if self.drain_window.is_some() {
                 self.finish_drain(now, &sample, windows);
@@ -189,8 +190,9 @@ impl Capacity {
         } else if sample.is_limited && self.persists(|outcome| outcome.loss > self.random_loss + tolerance) {
             self.drain_window = Some((sample.delivered() * unqueued_share * DRAIN_SHARE).max(windows.min));
             self.sampler.restart(now);
-        } else if self.gain >= GAIN_MAX && outcome.loss > RANDOM_LOSS_MAX {
-            // The last doubling has probably overshot. If not, the next sample repeats it.
+        } else if self.gain >= GAIN_MAX && outcome.loss > self.random_loss + RANDOM_LOSS_MAX {
+            // The last doubling has probably overshot.
+            self.gain /= 2.0;
             self.window = (self.window / 2.0).max(windows.ample).min(self.window);
         } else if unqueued_share < 1.0 {
             self.gain = (self.gain / 2.0).max(GAIN_MIN);

@@ -66,6 +66,7 @@ impl Measurements {
 
     /// Checks the range of every value, and the narrower range of their median.
     #[track_caller]
+    #[expect(clippy::print_stdout, reason = "the distribution shows the effect of a change")]
     fn check(mut self, every: Range<f64>, median: impl RangeBounds<f64>) {
         self.values.sort_by(|one, other| one.0.total_cmp(&other.0));
         let percentiles = [0, 10, 50, 90, 100].map(|percent| self.values[(self.values.len() - 1) * percent / 100].0);
