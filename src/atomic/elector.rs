@@ -536,8 +536,8 @@ impl Elector {
         for node in owners.iter().copied() {
             let peer = coordinator.peer(node);
             if node == coordinator.id || coordinator.serves(node, ReadScope::Any) && !peer.seems_stopped() {
-                // A slow link loses packets because this node fills it, which any sequencer would do.
-                let loss = if peer.has_slow_link() { 0.0 } else { peer.loss().clamp(0.0, 1.0) };
+                // A congested link loses packets because this node fills it, which any sequencer would do.
+                let loss = if peer.is_congested() { 0.0 } else { peer.loss().clamp(0.0, 1.0) };
                 let retransmissions = RETRANSMISSION_DELAY.mul_f64(loss);
                 delays.push(BATCH_ROUND_TRIPS * peer.rtt().unwrap_or_default() + retransmissions);
             }

@@ -53,6 +53,8 @@ pub struct PathReport {
     pub rtt: Duration,
     /// The congestion window, in bytes.
     pub window: u64,
+    /// Whether the path is slow or has a long queue, so that its losses may be congestion.
+    pub is_congested: bool,
     /// The share of recent packets that did not reach the peer. A duplicate counts as a packet.
     pub loss: f64,
     /// The number of recent occasions on which packets were found to be lost. An outage is one occasion.
@@ -243,10 +245,13 @@ impl LossMonitor {
     pub(crate) fn report(&self, quic: &quinn::Connection) -> PathReport {
         self.update(quic);
         let path = quic.stats().path;
+        let state = PathState::of(quic.congestion_state());
         let estimate = &self.state.lock().estimate;
         PathReport {
             rtt: path.rtt,
             window: path.cwnd,
+            // The controller needs a few round trips to recognize a queue.
+            is_congested: state.is_congested || path.rtt > 2 * state.min_rtt + ACK_DELAY_MAX,
             loss: estimate.counts.loss(),
             loss_events: estimate.counts.loss_events,
             since_loss: estimate.last_loss.map(|noticed| noticed.elapsed()),

@@ -296,6 +296,11 @@ impl PeerSnapshot {
         self.peer.as_ref().and_then(|peer| peer.link.path()).map_or(0.0, |path| path.loss)
     }
 
+    /// Returns whether the path to the member is slow or has a long queue.
+    pub fn is_congested(&self) -> bool {
+        self.peer.as_ref().and_then(|peer| peer.link.path()).is_some_and(|path| path.is_congested)
+    }
+
     /// Returns whether the path to the member has turned out to carry less than a new connection assumes.
     pub fn has_slow_link(&self) -> bool {
         self.window().is_some_and(|window| (window as u64) < limits::INITIAL_WINDOW)
