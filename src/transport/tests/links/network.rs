@@ -120,7 +120,7 @@ impl Flow {
         let mut stream = connection.send_stream(stream);
         if let Load::Steady(rate) = self.load {
             while self.next_message <= now {
-                stream.write(&ZEROS[..MESSAGE_BYTES as usize]).unwrap();
+                stream.write(&ZEROS[..MESSAGE_BYTES as usize]).expect("megabytes of the load are waiting");
                 self.messages.push_back(now);
                 self.next_message += Duration::from_secs_f64(f64::from(MESSAGE_BYTES) / rate);
             }
