@@ -135,6 +135,8 @@ struct Flight {
     /// Whether the bundle can get another successor, and whether it has one.
     is_followable: bool,
     is_followed: bool,
+    /// Whether the bundle only reads, and may have run before the attempt of an earlier bundle that counts.
+    is_stale: bool,
     /// The result, while it waits for those of the predecessors.
     reply: Option<(Bundle, Result<BundleReply, ServeError>)>,
 }
@@ -142,10 +144,8 @@ struct Flight {
 /// The result of a bundle, as far as it concerns the successors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Ending {
-    /// Every transaction has run once.
+    /// Every transaction has an outcome.
     Completed,
-    /// Every transaction has an outcome, which may be that of a later attempt.
-    Repeated,
     /// The bundle has failed, but may have run or may still run.
     Uncertain,
     /// Some transactions have not run, and never will in this bundle.
@@ -163,16 +163,15 @@ impl Flight {
 
     /// Frees the bundle's next attempt from the predecessors that have outcomes. Another sequencer may not know them.
     fn unlink_completed(&mut self, bundle: &mut Bundle) {
-        self.after.retain(|(_, ending)| !matches!(ending, Some(Ending::Completed | Ending::Repeated)));
+        self.after.retain(|(_, ending)| *ending != Some(Ending::Completed));
         bundle.chain.after = self.after.iter().map(|(earlier, _)| *earlier).collect();
     }
 
-    /// Checks whether the bundle has only read, and may have done so before the attempt of a predecessor that counts.
+    /// Checks whether the bundle has a reply that must not be used.
     fn has_stale_reads(&self) -> bool {
-        self.can_end()
+        self.is_stale
             && !self.transactions.is_empty()
             && self.reply.as_ref().is_some_and(|(bundle, result)| !bundle.may_write() && result.is_ok())
-            && self.after.iter().any(|(_, ending)| *ending != Some(Ending::Completed))
     }
 
     /// Sends the bundle again. If a successor has written since, the sequencer has recorded the outcomes of the reads.
@@ -354,6 +353,7 @@ impl Outbox {
             bulk_bytes,
             is_followable,
             is_followed: false,
+            is_stale: false,
             reply: None,
         });
         Some(Departure { bundle, deadline, withheld_bytes })
@@ -427,11 +427,7 @@ impl Outbox {
         let ending = match result {
             Ok(BundleReply::Done(outcomes)) => {
                 hand_out(&mut transactions, outcomes);
-                match (transactions.is_empty(), bundle.is_repeated) {
-                    (true, false) => Ending::Completed,
-                    (true, true) => Ending::Repeated,
-                    (false, _) => Ending::Incomplete,
-                }
+                if transactions.is_empty() { Ending::Completed } else { Ending::Incomplete }
             }
             result => {
                 let error = result.err().unwrap_or_else(|| ServeError::Internal("a bundle is waiting".to_owned()));
@@ -445,6 +441,9 @@ impl Outbox {
                 if bundle.is_repeated { Ending::Uncertain } else { Ending::Incomplete }
             }
         };
+        if bundle.is_repeated {
+            self.mark_stale_reads(session.id);
+        }
         self.inform_successors(session.id, ending);
         self.put_back(transactions.into_iter());
 
@@ -461,6 +460,20 @@ impl Outbox {
         }
         doubt.session = session;
         doubt.until = doubt.until.max(until);
+    }
+
+    /// Marks all the reads that follow a repeated bundle, so that they are repeated together. Their chains end, because
+    /// each further read would have to be repeated too.
+    fn mark_stale_reads(&mut self, session: u64) {
+        let mut repeated = vec![session];
+        for flight in &mut self.flights {
+            let only_reads = || flight.transactions.iter().all(|queued| !queued.transaction.may_write());
+            if repeated.iter().any(|earlier| flight.follows(*earlier)) && only_reads() {
+                flight.is_stale = true;
+                flight.is_followable = false;
+                repeated.push(flight.session.id);
+            }
+        }
     }
 
     /// Passes the ending of a bundle on to its successors. Those that cannot run give their transactions back to the queue.

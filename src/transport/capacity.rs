@@ -50,6 +50,8 @@ const QUEUE_SHARE: f64 = 0.9;
 const MARK_SHARE: f64 = 0.7;
 /// The highest loss that can count as random, so that the sender never sends more than twice what arrives.
 const RANDOM_LOSS_MAX: f64 = 0.5;
+/// The share of the window that a bulk transfer keeps in flight at least.
+const FILLED_SHARE: f64 = 0.6;
 /// A queue is long if the path itself accounts for less than this share of the round trip.
 const LONG_QUEUE_SHARE: f64 = 0.8;
 
@@ -69,6 +71,8 @@ struct Outcome {
     loss: f64,
     rtt: Duration,
     delivery_rate: f64,
+    /// Whether the sender has used most of the window, and had more to send.
+    is_filled: bool,
 }
 
 /// The model of one path.
@@ -121,6 +125,11 @@ impl Capacity {
         self.persists(|outcome| self.delay.unqueued_share(outcome.rtt) < LONG_QUEUE_SHARE)
     }
 
+    /// Checks whether the sender takes whatever the window allows, so that the path has no room to spare.
+    pub(crate) fn is_filled(&self) -> bool {
+        !self.history.is_empty() && self.history.iter().all(|outcome| outcome.is_filled)
+    }
+
     /// Returns the typical duration of a burst of losses, which is zero if losses are independent.
     pub(crate) fn burst(&self) -> Duration {
         self.sampler.burst()
@@ -162,7 +171,10 @@ impl Capacity {
     }
 
     fn on_sample(&mut self, now: Instant, sample: &Sample, windows: Windows) {
-        let outcome = Outcome { loss: sample.loss(), rtt: sample.min_rtt, delivery_rate: sample.delivery_rate() };
+        let is_filled =
+            sample.is_limited && sample.delivered() >= FILLED_SHARE * windows.current * (1.0 - sample.loss());
+        let outcome =
+            Outcome { loss: sample.loss(), rtt: sample.min_rtt, delivery_rate: sample.delivery_rate(), is_filled };
         if self.history.len() == HISTORY {
             self.history.remove(0);
         }

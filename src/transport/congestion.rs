@@ -36,6 +36,8 @@ pub(crate) struct PathState {
     pub(crate) min_rtt: Duration,
     /// Whether the path has a queue, or has turned out to be slow.
     pub(crate) is_congested: bool,
+    /// Whether the sender takes whatever the window allows.
+    pub(crate) is_filled: bool,
     /// The typical duration of a burst of losses, which is zero if losses are independent.
     pub(crate) burst: Duration,
     /// The number of bytes that the peer has acknowledged.
@@ -133,6 +135,8 @@ struct LossTolerant {
     /// The bytes in flight after the last acknowledgement.
     in_flight: u64,
     acked_bytes: u64,
+    /// Whether quinn has measured the RTT. Until the end of the first acknowledgement, its estimate is only a guess.
+    has_rtt_sample: bool,
     /// Whether persistent congestion was reported and nothing has been acknowledged since.
     has_persistent_congestion: bool,
 }
@@ -153,6 +157,7 @@ impl LossTolerant {
             mtu,
             in_flight: 0,
             acked_bytes: 0,
+            has_rtt_sample: false,
             has_persistent_congestion: false,
         }
     }
@@ -169,6 +174,7 @@ impl LossTolerant {
         PathState {
             min_rtt: self.min_rtt.get().unwrap_or_default(),
             is_congested: self.capacity.has_long_queue() || self.window() < ample_window(self.mtu),
+            is_filled: self.capacity.is_filled(),
             burst: self.capacity.burst(),
             acked_bytes: self.acked_bytes,
         }
@@ -180,7 +186,8 @@ impl Controller for LossTolerant {
         self.has_persistent_congestion = false;
         self.acked_bytes += bytes;
         // Unlike the packet's own RTT, the smoothed one excludes the time for which the peer delays acknowledgements.
-        self.min_rtt.add(now, now.saturating_duration_since(sent).min(rtt.get()));
+        let smoothed_rtt = if self.has_rtt_sample { rtt.get() } else { Duration::MAX };
+        self.min_rtt.add(now, now.saturating_duration_since(sent).min(smoothed_rtt));
         self.capacity.on_ack(now, sent, bytes, !app_limited, self.windows());
         if !app_limited {
             self.reno.grow(sent, bytes, self.mtu);
@@ -192,6 +199,7 @@ impl Controller for LossTolerant {
 
     fn on_end_acks(&mut self, _now: Instant, in_flight: u64, _app_limited: bool, _largest_acked: Option<u64>) {
         self.in_flight = in_flight;
+        self.has_rtt_sample = true;
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {

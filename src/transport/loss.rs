@@ -31,6 +31,8 @@ const DUPLICATION_LOSS_MIN: f64 = 0.006;
 /// The loss rate from which full packets get a second duplicate. Such a packet is part of a longer message, which is late
 /// if any of its packets is. At this rate, two copies leave a fifth of the messages of ten packets late.
 const TRIPLING_LOSS_MIN: f64 = 0.15;
+/// The number of recently duplicated packets from which that loss counts as random. A policer ends duplication sooner.
+const TRIPLING_PACKETS_MIN: f64 = 400.0;
 /// The space that a packet may leave unused and still count as full.
 const FULL_PACKET_SLACK: usize = 32;
 /// The time for which packets are duplicated after a loss.
@@ -182,7 +184,7 @@ impl LossEstimate {
 
         let path = path();
         let is_light = sent_bytes as f64 <= ALLOWANCE as f64 * elapsed.div_duration_f64(UPDATE_INTERVAL);
-        let has_room = is_light && path.is_far() && !path.is_congested;
+        let has_room = is_light && path.is_far() && !path.is_congested && !path.is_filled;
         // The controller needs a few round trips to recognize a queue, whose first losses must not start duplication.
         let may_start = has_room && stats.path.rtt < path.min_rtt + path.min_rtt / START_DELAY_DIVISOR + ACK_DELAY_MAX;
         let is_quiet = self.last_loss.is_none_or(|noticed| now >= noticed + QUIET_PERIOD);
@@ -198,7 +200,8 @@ impl LossEstimate {
 
         let spacing = path.burst.saturating_mul(SPACING_BURSTS).min(stats.path.rtt / SPACING_RTT_DIVISOR);
         let full_packet = usize::from(stats.path.current_mtu).saturating_sub(FULL_PACKET_SLACK);
-        let tripled_from = (self.counts.loss_at_least() >= TRIPLING_LOSS_MIN).then_some(full_packet);
+        let is_proven = self.counts.duplicated + self.counts.tripled >= TRIPLING_PACKETS_MIN;
+        let tripled_from = (is_proven && self.counts.loss_at_least() >= TRIPLING_LOSS_MIN).then_some(full_packet);
         matches!(self.duplication, Duplication::On { .. }).then(|| Allowance::new(ALLOWANCE, spacing, tripled_from))
     }
 }

@@ -114,7 +114,7 @@ fn multiplexed_connection_waits_for_no_earlier_bundle() {
 
 #[test]
 fn multiplexed_commands_stay_in_order_despite_faults() {
-    let reached = for_each_seed(seeds(1, 12), |seed| {
+    let reached = for_each_seed(seeds(1, 30), |seed| {
         simulate(seed, 0.1, move |simulation| async move {
             let (cluster, sequencer, other) = start(simulation).await;
             set_loss(&cluster, 0.05);
@@ -139,7 +139,9 @@ fn multiplexed_commands_stay_in_order_despite_faults() {
             let stream = async |log: &str, write_share| {
                 let mut rng = cluster.simulation.rng(log);
                 let calls = multiplexed(log, 400, write_share).run(cluster.listeners.connection(other), &mut rng).await;
-                assert!(calls.iter().all(|call| call.reply.as_ref().is_some_and(|(reply, _)| !reply.is_error())));
+                for (reply, _) in calls.iter().map(|call| call.reply.as_ref().unwrap()) {
+                    assert!(!reply.is_error(), "{reply}");
+                }
                 check_order(&calls).unwrap();
             };
             let write_share = [0.0, 0.02, 0.3][usize::try_from(seed % 3).unwrap()];

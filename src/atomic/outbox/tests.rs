@@ -132,15 +132,21 @@ fn reads_are_repeated_after_their_predecessor() {
     let mut fixture = Fixture::new(Some(ROUND_TRIP));
     let (mut first, _) = fixture.send(1, "?a");
     let (second, mut outcome) = fixture.send(1, "?b");
+    let (third, _) = fixture.send(1, "?c");
     fixture.reply(&second, 1);
+    fixture.reply(&third, 1);
     fixture.outbox.on_failed_attempt(&mut first);
     assert!(first.chain.is_followable);
     fixture.reply(&Bundle { is_repeated: true, ..first }, 1);
     assert!(outcome.try_recv().is_err());
 
-    let again = fixture.next().unwrap();
-    assert!(again.is_repeated && again.session == second.session && again.chain.after.is_empty());
-    fixture.reply(&again, 1);
+    // They are repeated together, and get no further successor.
+    drop(fixture.submit(1, "?d"));
+    let again = [fixture.next().unwrap(), fixture.next().unwrap()];
+    assert!(again.iter().all(|bundle| bundle.is_repeated));
+    assert_eq!(again.each_ref().map(predecessors), [vec![], vec![second.session]]);
+    assert_eq!(fixture.next(), None);
+    fixture.reply(&again[0], 1);
     assert!(outcome.try_recv().is_ok());
 }
 
