@@ -26,6 +26,9 @@ const GAIN_MIN: f64 = 1.0 / 64.0;
 const GAIN_MAX: f64 = 1.0;
 /// The lowest gain after a change of the route. The more of the delay is new, the higher the gain.
 const GAIN_NEW_ROUTE: f64 = 1.0 / 8.0;
+/// The lowest gain while the sender is held below a rate that the path has carried, and the loss up to which that applies.
+const GAIN_THROTTLED: f64 = 1.0 / 4.0;
+const THROTTLED_LOSS_MAX: f64 = 0.3;
 /// The factor by which the gain rises after each useful sample, so that the window soon finds new capacity.
 const GAIN_RISE: f64 = 1.25;
 /// The window grows despite a waste of this share of the gain. A fast start thus need not stop for a little random loss.
@@ -41,7 +44,7 @@ const DRAIN_SHARE: f64 = 0.8;
 const DRAIN_LENGTH: u32 = 2;
 /// The weight of a drain that measures less than the known random loss. It may merely have missed the bursts.
 const DRAIN_WEIGHT: f64 = 0.25;
-/// The share of the safe rate that outlasts a drain. If bursts have lowered the window by mistake, the losses below the
+/// The share of the safe and the steady rate that outlasts a drain. If bursts have lowered the window by mistake, the losses below the
 /// earlier rate then correct the random loss.
 const SAFE_RATE_DECAY: f64 = 0.9;
 /// The share of the useful window that remains when a queue persists, so that the queue empties.
@@ -86,6 +89,8 @@ pub(crate) struct Capacity {
     random_loss: f64,
     /// A rate that leaves the path room, going by what it has delivered before recent drains. In bytes per second.
     safe_rate: f64,
+    /// The highest rate that the path has delivered of a load that fit into the window, in bytes per second.
+    steady_rate: f64,
     delay: QueueDelay,
     sampler: Sampler,
     history: SmallVec<[Outcome; HISTORY]>,
@@ -99,6 +104,7 @@ impl Capacity {
             gain: GAIN_MAX,
             random_loss: 0.0,
             safe_rate: 0.0,
+            steady_rate: 0.0,
             delay: QueueDelay::new(),
             sampler: Sampler::new(now),
             history: SmallVec::new(),
@@ -188,9 +194,21 @@ impl Capacity {
             self.random_loss += (outcome.loss.min(RANDOM_LOSS_MAX) - self.random_loss).max(0.0) * SAMPLE_WEIGHT;
         }
 
+        // Bursts of loss spoil many samples, so a window that has fallen by mistake would take long to recover.
+        if !sample.is_limited {
+            self.steady_rate = self.steady_rate.max(outcome.delivery_rate);
+        }
+        let is_throttled = sample.is_limited
+            && unqueued_share >= 1.0
+            && outcome.loss < THROTTLED_LOSS_MAX
+            && sample.sending_rate() < self.steady_rate;
+        if is_throttled {
+            self.gain = self.gain.max(GAIN_THROTTLED);
+        }
+
         // A sender that needs less than the window proves nothing about it. Its window never falls, and returns to the
         // ample one if the path was slow.
-        if self.useful_share(outcome) >= 1.0 - tolerance {
+        if is_throttled || self.useful_share(outcome) >= 1.0 - tolerance {
             let needed = if sample.is_limited { HEADROOM * sample.delivered() } else { 0.0 };
             let grown = self.window + (self.window * self.gain).max(STEP_MIN);
             // While Reno keeps the window higher, the sample has not tested the model's.
@@ -211,7 +229,9 @@ impl Capacity {
             let best_share = self.highest(|outcome| self.delay.unqueued_share(outcome.rtt));
             let lowered = (windows.current * best_share * QUEUE_SHARE).max(windows.min);
             if sample.is_limited && self.history.len() == HISTORY && best_share < 1.0 && lowered < self.window {
+                // If the route has become longer instead, the next samples show that before the window falls again.
                 self.window = lowered;
+                self.history.clear();
                 self.sampler.restart(now);
             }
         }
@@ -235,6 +255,7 @@ impl Capacity {
         let share = self.mean(|outcome| self.useful_share(*outcome));
         self.safe_rate =
             (self.mean(|outcome| outcome.delivery_rate) * DRAIN_SHARE).max(self.safe_rate * SAFE_RATE_DECAY);
+        self.steady_rate *= SAFE_RATE_DECAY;
         self.window = (self.window * best_share * share).max(self.window().min(self.window));
         self.gain = (self.gain / 2.0 * share.powi(8)).max(GAIN_MIN);
         self.drain_window = None;
