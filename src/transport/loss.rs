@@ -39,6 +39,9 @@ const FULL_PACKET_SLACK: usize = 32;
 const QUIET_PERIOD: Duration = Duration::from_secs(10);
 /// The longest time for which packets are duplicated without a break. A break delays the requests of a few round trips.
 const DUPLICATION_PERIOD: Duration = Duration::from_secs(60);
+/// The share of lost packets in one update that may be a sign of congestion, and the packets that it takes to tell.
+const HEAVY_LOSS: f64 = 0.25;
+const HEAVY_LOSS_PACKETS_MIN: f64 = 16.0;
 /// The time without duplicates after a sign of congestion.
 const CONGESTION_PAUSE: Duration = Duration::from_secs(1);
 /// Duplication does not start while the smoothed RTT exceeds the minimum by this fraction.
@@ -184,12 +187,18 @@ impl LossEstimate {
 
         let path = path();
         let is_light = sent_bytes as f64 <= ALLOWANCE as f64 * elapsed.div_duration_f64(UPDATE_INTERVAL);
-        let has_room = is_light && path.is_far() && !path.is_congested && !path.is_filled;
+        // Random loss rarely takes so many packets together with their duplicates, but a policer does.
+        let is_heavy = new.sent >= HEAVY_LOSS_PACKETS_MIN && new.lost > HEAVY_LOSS * new.sent;
+        let is_futile = is_heavy && new.duplicated + new.tripled > new.sent / 2.0;
+        let has_room = is_light && path.is_far() && !path.is_congested && !path.is_filled && !is_futile;
         // The controller needs a few round trips to recognize a queue, whose first losses must not start duplication.
         let may_start = has_room && stats.path.rtt < path.min_rtt + path.min_rtt / START_DELAY_DIVISOR + ACK_DELAY_MAX;
         let is_quiet = self.last_loss.is_none_or(|noticed| now >= noticed + QUIET_PERIOD);
         self.duplication = match self.duplication {
-            Duplication::On { .. } if !has_room => Duplication::Off { ignore_losses_until: now + CONGESTION_PAUSE },
+            Duplication::On { .. } if !has_room => {
+                let pause = if path.is_congested || is_heavy { CONGESTION_PAUSE } else { Duration::ZERO };
+                Duplication::Off { ignore_losses_until: now + pause }
+            }
             // The losses of the duplicated packets are reported for about another round trip.
             Duplication::On { until } if now >= until || is_quiet => {
                 Duplication::Off { ignore_losses_until: now + 2 * stats.path.rtt }

@@ -84,7 +84,8 @@ fn lossy_link_adds_few_round_trips() {
         simulate(seed, 0.0, move |simulation| async move {
             let (cluster, sequencer, other) = start(simulation).await;
             set_loss(&cluster, 0.2);
-            write_steadily(&cluster, other, "SET", 400).await;
+            // The connections need a few seconds to tell the loss from congestion.
+            write_steadily(&cluster, other, "SET", 1_000).await;
             let before = cluster.network.sent_between(address(sequencer).ip(), address(other).ip());
             let [median, tail] = percentiles(write_steadily(&cluster, other, "SET", 2_000).await);
             let sent = cluster.network.sent_between(address(sequencer).ip(), address(other).ip()) - before;

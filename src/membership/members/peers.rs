@@ -35,9 +35,6 @@ use crate::members::peer::{MemberHealth, Peer, PeerSnapshot, SILENCE_DURATION};
 use crate::members::quarantine::Quarantine;
 use crate::swim::Record;
 
-/// The time that a forwarded operation must have had for its timeout to count against the peer.
-const FORWARD_TIME_MIN: Duration = Duration::from_millis(500);
-
 /// A failed request to a peer.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{reason}")]
@@ -550,15 +547,14 @@ impl Peers {
             traced.append_to(frame);
             frame.extend_from_slice(&trailer);
         };
-        // An operation that is forwarded with little time left may just have waited for its key. Avoiding the owner would
-        // give that key a second proposer.
-        let is_hurried =
-            matches!(traced.request, Request::Submit(_)) && options.deadline < Instant::now() + FORWARD_TIME_MIN;
+        // A forwarded operation may just be waiting for its key, and avoiding the owner would give that key a second
+        // proposer. The sender's probes show whether the owner has stopped.
+        let is_forwarded = matches!(traced.request, Request::Submit(_));
         let response = connection.request_with(options.deadline, transfer_time(&traced.request), encode).await;
 
         if let Err(error @ NetError::Unanswered { .. }) = &response {
             tracing::debug!(request = %options.trace, %node, %error, "no response from peer");
-            if !is_hurried {
+            if !is_forwarded {
                 peer.avoid();
             }
         }
