@@ -53,6 +53,9 @@ const QUEUE_SHARE: f64 = 0.9;
 const MARK_SHARE: f64 = 0.7;
 /// The highest loss that can count as random, so that the sender never sends more than twice what arrives.
 const RANDOM_LOSS_MAX: f64 = 0.5;
+/// The share of the random loss that remains after a sample, while recent ones have all lost far less. The decay is slow,
+/// because several samples in a row may miss the bursts.
+const RANDOM_LOSS_DECAY: f64 = 31.0 / 32.0;
 /// The share of the window that a bulk transfer keeps in flight at least.
 const FILLED_SHARE: f64 = 0.6;
 /// A queue is long if the path itself accounts for less than this share of the round trip.
@@ -192,6 +195,11 @@ impl Capacity {
         let has_room = !sample.is_limited || sample.sending_rate() < self.safe_rate;
         if has_room && unqueued_share >= 1.0 {
             self.random_loss += (outcome.loss.min(RANDOM_LOSS_MAX) - self.random_loss).max(0.0) * SAMPLE_WEIGHT;
+        }
+
+        // An estimate that is too high would make the sender ignore congestion, and crowd out other flows.
+        if self.persists(|outcome| outcome.loss < self.random_loss / 2.0) {
+            self.random_loss *= RANDOM_LOSS_DECAY;
         }
 
         // Bursts of loss spoil many samples, so a window that has fallen by mistake would take long to recover.
