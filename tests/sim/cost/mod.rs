@@ -9,9 +9,6 @@ mod measure;
 mod scripts;
 
 use std::collections::BTreeMap;
-use std::time::Duration;
-
-use tokio::time::sleep;
 
 use self::case::{Case, first_word};
 use self::fixture::{Dimension, Fixture};
@@ -22,10 +19,9 @@ use crate::network::Conditions;
 use crate::resp_client::Reply;
 use crate::world::simulate;
 
-/// The cost of a case is the minimum of this many samples. Gossip and other periodic work add to some of them.
-const SAMPLES: usize = 4;
-/// The pause before the last sample. One run of a background job could otherwise add to all of them.
-const JOB_TIME: Duration = Duration::from_secs(2);
+/// The cost of a case is the minimum of this many samples. Gossip and other periodic work add to some of them, and a
+/// one-time allocation can add to several in a row, because each node may make it at another write.
+const SAMPLES: usize = 8;
 /// The factor by which a cost may grow when a dimension grows by ten. It allows for one more level of a tree.
 const GROWTH_MAX: u64 = 3;
 
@@ -53,12 +49,9 @@ fn growth(dimension: Dimension, usual: &Counts, multiplied: &Counts) -> Vec<Stri
 /// Returns the lowest counts of all samples. Stops early if they are low enough, because more samples cannot raise them.
 async fn lowest_counts(fixture: &Fixture, case: &Case, is_low_enough: impl Fn(&Counts) -> bool) -> Counts {
     let mut lowest = measure(fixture, case).await;
-    for sample in 2..=SAMPLES {
+    for _ in 1..SAMPLES {
         if is_low_enough(&lowest) {
             break;
-        }
-        if sample == SAMPLES {
-            sleep(JOB_TIME).await;
         }
         for (metric, count) in measure(fixture, case).await {
             lowest.insert(metric, count.min(lowest[&metric]));
