@@ -608,6 +608,12 @@ impl Monitored for ConnectionShared {
         self.quic.stats().udp_rx.datagrams
     }
 
+    fn unconfirmed_rtt(&self) -> Option<Duration> {
+        let is_unconfirmed =
+            self.is_initiator() && !self.peer.is_duplex() && self.quic.stats().frame_rx.handshake_done == 0;
+        is_unconfirmed.then(|| self.quic.rtt())
+    }
+
     fn probe(&self) {
         // Fails only if the connection is about to end anyway, or if an earlier datagram is still unsent.
         if let Err(error) = self.quic.send_datagram(Bytes::from_static(KEEPALIVE_PROBE)) {

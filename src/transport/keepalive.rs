@@ -32,6 +32,9 @@ pub(crate) trait Monitored: Send + Sync {
     fn is_initiator(&self) -> bool;
     /// Returns the number of packets received so far.
     fn packets_received(&self) -> u64;
+    /// Returns the round-trip time, if this side has opened the connection on its own and the peer has not confirmed the
+    /// handshake.
+    fn unconfirmed_rtt(&self) -> Option<Duration>;
     /// Sends a probe that the peer must acknowledge.
     fn probe(&self);
     /// Closes the connection because nothing has been received for `silent_for`.
@@ -93,7 +96,10 @@ impl Silence {
         };
         drop(state);
 
-        if silent_for >= idle_timeout {
+        // The last packet of the handshake has probably been lost. If an earlier loss has inflated the round-trip time, a
+        // new connection is much quicker than the retransmission.
+        let is_stalled = || connection.unconfirmed_rtt().is_some_and(|rtt| silent_for > rtt + rtt / 2);
+        if silent_for >= idle_timeout || !silent_for.is_zero() && is_stalled() {
             connection.close_silent(silent_for);
         } else {
             connection.probe();
@@ -227,6 +233,7 @@ mod tests {
     #[derive(Default)]
     struct Fake {
         has_pending: AtomicBool,
+        unconfirmed_rtt: Option<Duration>,
         packets_received: AtomicU64,
         probes: AtomicU64,
         ended: AtomicBool,
@@ -242,6 +249,9 @@ mod tests {
         }
         fn packets_received(&self) -> u64 {
             self.packets_received.load(Ordering::Relaxed)
+        }
+        fn unconfirmed_rtt(&self) -> Option<Duration> {
+            self.unconfirmed_rtt
         }
         fn probe(&self) {
             self.probes.fetch_add(1, Ordering::Relaxed);
@@ -279,6 +289,14 @@ mod tests {
         fake.packets_received.store(7, Ordering::Relaxed);
         assert_eq!([104, 106].map(|seconds| fake.check_after(start, seconds)), [(4, false), (5, false)]);
         assert_eq!(fake.check_after(start, 107), (5, true));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stalled_handshake_is_closed_sooner() {
+        let fake = Fake { unconfirmed_rtt: Some(Duration::from_millis(300)), ..Fake::default() };
+        let start = Instant::now();
+        fake.has_pending.store(true, Ordering::Relaxed);
+        assert_eq!([0, 1].map(|seconds| fake.check_after(start, seconds)), [(1, false), (1, true)]);
     }
 
     #[tokio::test(start_paused = true)]
