@@ -174,6 +174,7 @@ impl Elector {
         };
         let sequencer = self.sequencer()?;
         let peer = coordinator.peer(sequencer);
+        // A sequencer of 0.5.0 cannot keep a chain in order.
         if peer.has_slow_link() || peer.protocol().is_some_and(|protocol| protocol < 6) {
             return None;
         }

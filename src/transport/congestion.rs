@@ -29,7 +29,7 @@ const FAR_RTT: Duration = Duration::from_millis(5);
 /// previous period.
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// What a connection's controller has learned about the current path.
+/// The controller's measurements of the current path.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct PathState {
     /// The recent minimum RTT, which is zero before the first acknowledgement.

@@ -1,4 +1,4 @@
-//! Measures the packet loss of a connection, and decides when its packets are [sent twice](crate::duplication).
+//! Measures the packet loss of a connection, and decides when its packets are [duplicated](crate::duplication).
 //!
 //! Duplication starts at a loss on a path that is far, lossy, lightly loaded and not congested. It stops at the first
 //! sign of congestion, after [`QUIET_PERIOD`] without a loss, and otherwise after [`DUPLICATION_PERIOD`]. It then needs
@@ -187,7 +187,7 @@ impl LossEstimate {
 
         let path = path();
         let is_light = sent_bytes as f64 <= ALLOWANCE as f64 * elapsed.div_duration_f64(UPDATE_INTERVAL);
-        // Random loss rarely takes so many packets together with their duplicates, but a policer does.
+        // A policer drops a packet together with its duplicates, whereas random loss rarely does.
         let is_heavy = new.sent >= HEAVY_LOSS_PACKETS_MIN && new.lost > HEAVY_LOSS * new.sent;
         let is_futile = is_heavy && new.duplicated + new.tripled > new.sent / 2.0;
         let has_room = is_light && path.is_far() && !path.is_congested && !path.is_filled && !is_futile;

@@ -80,7 +80,7 @@ impl Delivery {
                 delivery.omission = base_record.and_then(|base_record| send_deltas(round, accept, &base_record, step));
                 delivery.send_whole(round, accept, &[], step);
                 // A distant owner that has lost a packet votes after the next proposal has left. If it got the whole
-                // value each time, it would never catch up.
+                // value each time, it would never catch up. By default, only distant peers accept no batches.
                 let is_distant = |node: &NodeId| round.is_from_leader && !step.shared.peer(*node).accepts_batches();
                 for node in round.voters().iter().filter(is_distant) {
                     step.shared.delta_bases.insert(node, &round.key, proposed.ballot);
