@@ -148,10 +148,11 @@ fn outsider_datagrams_are_rejected() {
     println!("{rejected} datagrams from outsiders rejected, {} opened once", opened.len());
 }
 
-/// Returns the actual incarnation and process ID of each running member.
-fn actual_incarnations(net: &Net) -> BTreeMap<u64, (u64, u64)> {
-    let entry = |swim: &Swim| (swim.me().0, (swim.own().record().incarnation, swim.own().record().process_id));
-    net.hosts.iter().filter_map(|host| host.swim.as_ref().map(entry)).collect()
+/// Returns the latest incarnation of each process that has ever run, by member and process ID.
+fn actual_incarnations(net: &Net) -> BTreeMap<(NodeId, u64), u64> {
+    let entry = |swim: &Swim| ((swim.me(), swim.own().record().process_id), swim.own().record().incarnation);
+    let running = net.hosts.iter().filter_map(|host| host.swim.as_ref().map(entry));
+    running.chain(net.killed.clone()).collect()
 }
 
 /// Delivers a message to a member through the input channel that `channel` selects.
@@ -169,18 +170,20 @@ fn inject(net: &mut Net, to: usize, from: usize, channel: u8, bytes: &[u8]) {
     assert!(sent <= SENT_MAX, "one message made the member send {sent} messages: {bytes:?}");
 }
 
-fn assert_no_forged_records(net: &Net, before: &BTreeMap<u64, (u64, u64)>) {
-    let current = actual_incarnations(net);
+/// Checks that each listed record comes from a process that has reached its incarnation. The corpus has genuine records of
+/// a killed process, which its successor supersedes as soon as it hears of them.
+fn assert_no_forged_records(net: &Net) {
+    let actual = actual_incarnations(net);
     for swim in net.hosts.iter().filter_map(|host| host.swim.as_ref()) {
         assert!(swim.members().count() < net.hosts.len(), "a member lists a node that does not exist");
         for member in swim.members() {
-            // Only a member itself raises its incarnation.
-            let max_incarnation = current[&member.node.0].0.max(before[&member.node.0].0);
+            let record = &member.record;
+            let latest = actual.get(&(member.node, record.process_id));
             assert!(
-                member.record.incarnation <= max_incarnation,
-                "{} is listed with incarnation {}",
-                member.record.name,
-                member.record.incarnation
+                latest.is_some_and(|latest| record.incarnation <= *latest),
+                "{} is listed with incarnation {}, but its process has reached {latest:?}",
+                record.name,
+                record.incarnation
             );
         }
     }
@@ -198,7 +201,6 @@ fn insider_garbage_causes_no_lasting_damage() {
         let nodes: Vec<NodeId> = net.hosts.iter().map(|host| host.id).collect();
         let mut mutator = Mutator::new(seed, corpus, &nodes);
         for _ in 0..ROUNDS {
-            let before = actual_incarnations(&net);
             for _ in 0..BURST {
                 let (bytes, channel) = (mutator.message(), mutator.rng.random_range(0..10));
                 let (to, from) = (mutator.rng.random_range(0..5), mutator.rng.random_range(1..6));
@@ -206,7 +208,7 @@ fn insider_garbage_causes_no_lasting_damage() {
                 messages += 1;
             }
             net.run_for(Duration::from_millis(mutator.rng.random_range(1..40)));
-            assert_no_forged_records(&net, &before);
+            assert_no_forged_records(&net);
             rounds += 1;
         }
         net.conditions.loss = 0.0;

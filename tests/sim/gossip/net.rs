@@ -110,6 +110,8 @@ pub(crate) struct Net {
     pub(crate) false_deaths: Vec<(Duration, usize, usize)>,
     /// All messages sent, if capturing is enabled.
     pub(crate) captured: Option<Vec<Vec<u8>>>,
+    /// The last incarnation of each process that was killed, by member and process ID.
+    pub(crate) killed: BTreeMap<(NodeId, u64), u64>,
     queue: BTreeMap<(Duration, u64), SimEvent>,
     sequence: u64,
     by_address: BTreeMap<SocketAddr, usize>,
@@ -133,6 +135,7 @@ impl Net {
             config: Config::lan(),
             false_deaths: Vec::new(),
             captured: None,
+            killed: BTreeMap::new(),
             queue: BTreeMap::new(),
             sequence: 0,
             by_address: BTreeMap::new(),
@@ -252,7 +255,10 @@ impl Net {
         host.paused = false;
         host.backlog.clear();
         host.next_port_unreachable.clear();
-        host.swim.take().map_or_else(Vec::new, |swim| swim.snapshot())
+        let Some(swim) = host.swim.take() else { return Vec::new() };
+        let record = swim.own().record();
+        self.killed.insert((swim.me(), record.process_id), record.incarnation);
+        swim.snapshot()
     }
 
     /// Powers a host off. Unlike a host whose process was killed, it sends no port-unreachable messages.
