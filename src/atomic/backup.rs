@@ -2,6 +2,10 @@
 //!
 //! A backup reads the records as they were when its *snapshot* started. While the snapshot lasts, the first change of
 //! each key also writes a before-image of it. A record that is newer than the snapshot is replaced with that image.
+//!
+//! Clients take precedence: if the images take too long or do not fit, the batch ends the snapshots instead. Tombstone
+//! collection keeps the tombstones that the scan needs. A snapshot ends with its backup, or ten minutes after the
+//! backup's last request.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,6 +3,8 @@
 //! A client retries at other nodes itself, so the session of a bundle does not identify its request. The batch that
 //! decides the request therefore stores the reply under the request's ID, like a completion record in RIFL (Lee et al.,
 //! SOSP 2015). Consecutive IDs share a record, which the sweep deletes once no retry can arrive.
+//!
+//! A retry whose condition fails stores its reply too, which stops a first attempt that is still in flight.
 
 use bytes::Bytes;
 use dynamomini_model::internal_key::InternalKey;

@@ -2,6 +2,14 @@
 //! route of each bundle.
 //!
 //! There are no heartbeats. The sequencer is probed only while some bundle is waiting for it.
+//!
+//! While a bundle waits, its sender probes the sequencer every 60 ms plus two round trips. If the sequencer is silent
+//! or reports a long delay of its disk and links, the sender *polls* the owners. As in Raft's pre-vote, each of them
+//! probes the sequencer itself. A new term begins if a majority finds the sequencer silent, or if its delay exceeds 250
+//! ms and another owner is four times as fast. One node's bad link therefore changes nothing: an owner that reaches the
+//! sequencer passes on that node's bundles. A poll continues after the bundle that started it has ended. A store that
+//! keeps returning errors counts as a delay of one minute. So does one that reports `losing-data`, and its sequencer
+//! starts the poll itself.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,10 @@
 //! Deletes the records of [`Flushed`] keys in steps. The last step ends the lease of their `FLUSHDB`.
+//!
+//! A `FLUSHDB` takes this path above 2,000 keys. The sweep resumes the steps after a failure. The steps pause during a
+//! snapshot, which needs the lease to omit the deleted keys.
+//!
+//! The nodes count the deleted keys until their records are gone. Meanwhile, the sequencer checks the quota against the
+//! data that it has added since. That sum is only in its memory, and starts at zero after a failover or a failed batch.
 
 use std::sync::Arc;
 use std::time::Duration;

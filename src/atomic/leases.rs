@@ -2,6 +2,16 @@
 //!
 //! Each step checks its lease in the transaction that writes its records. A lease ends by a change of the register, so a
 //! clock decides only when a stalled import fails, and never whether its pages are safe.
+//!
+//! An import writes the pages of one collection in order, and then its header. Its lease expires ten minutes after the
+//! last request.
+//!
+//! A restore ends all other loads, and its lease never expires. While it exists, the sequencer rejects clients and
+//! applies no quota. The restore locks the namespace, clears it, writes the pages, writes the headers of the complete
+//! collections, and unlocks it. Repeating or abandoning it takes it over under a new lease. It is not throttled, and
+//! keeps the keys and page numbers of large collections in memory.
+//!
+//! No page that a lease covers is freed, and every step is idempotent.
 
 use dynamomini_collections::{Header, Root};
 use dynamomini_common::env::millis;

@@ -19,6 +19,9 @@
 //! `leases` has the steps of restores and imports. `space` protects owners that are full,
 //! `eviction` shrinks caches, `memory` reserves the memory of a batch, and `sweep` deletes unused internal records.
 //! `flushing` completes a `FLUSHDB` of many keys, and `expire` deletes expired keys for their keyspace events.
+//!
+//! A script may need longer than the request timeout, so its transaction has an *overtime* of twice the scripts' time
+//! limit. It must start by the usual deadline, but may finish or run again within the overtime.
 
 mod backup;
 mod batch;

@@ -17,6 +17,9 @@
 //!
 //! The largest ones are *bulk* transactions, of which one bundle is in flight at a time. The others wait here, where small
 //! transactions pass them, and where those that would miss their deadlines can be rejected as not applied.
+//!
+//! If a round trip takes 5 ms or more, a node sends up to 16 bundles per round trip, while they hold less than 256 KiB
+//! and the link is not slow.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

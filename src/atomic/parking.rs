@@ -3,6 +3,8 @@
 //! A parked waiter lives as long as its lease, and its response travels in the reply to the lease's next renewal. As in
 //! Kafka's fetch sessions, both sides count those replies. If one is lost, the node abandons the lease and repeats its
 //! waiters, which then get their recorded outcomes.
+//!
+//! A lease ends three seconds after its last renewal.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -11,6 +11,17 @@
 //!
 //! Only the batch that has created a staged record proposes it. Any later write of the register therefore makes the
 //! sweep's deletion of a leftover safe.
+//!
+//! Changes are staged above 64 KiB, or 16 KiB on a slow link. Quotas and backups ignore a staged record.
+//!
+//! Small transactions must not starve behind large ones, so they can pass at three places. The transactions of one
+//! connection stay in order.
+//!
+//! | Obstacle | Remedy |
+//! |---|---|
+//! | A staged record takes more than 200 ms on a link. | The sequencer *defers* the large bundles while the transfer continues. Their second run reuses the transferred values. |
+//! | A node's latest bundle takes more than 200 ms. | The node's other clients continue in another session. |
+//! | A transaction turns out to be large when it runs. | The sequencer undoes and *withholds* it, and the node sends it again apart from the small ones. A node has one bundle with transactions above 256 KiB in flight, so a small one waits for about one such bundle of each node. |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

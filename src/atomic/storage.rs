@@ -2,6 +2,19 @@
 //!
 //! The sequencer is the [leader](Submitter::Leader) of the register. It has already checked the quota, waited for
 //! evictions and reserved memory for the changes that it writes there.
+//!
+//! An owner that has the previous register, or is about to get it, is sent only a delta. It gets the whole register if
+//! the checksum of the result is wrong. After 50 ms or 12 KiB, the sequencer stores the register's changes as records.
+//! Expiry is a change like any other, so an expired key stays absent, unless full stores cannot record that.
+//!
+//! A change leaves the register only once a majority has stored its record. Three rules keep that record from being
+//! lost:
+//!
+//! - An owner that has lost its disk fences the others before it copies from them, which voids the acknowledgements
+//!   that a sequencer is collecting.
+//! - A corrupt record may be replaced with an outdated one, so its owner fails reads of that key until it has
+//!   recovered.
+//! - Tombstone collection waits for the reads and records in flight, so a late one cannot bring a deleted key back.
 
 use std::sync::Arc;
 use std::time::Duration;

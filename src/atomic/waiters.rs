@@ -3,6 +3,10 @@
 //! Waiters exist only in memory. Each lasts until the deadline of its request, or for as long as the lease under which
 //! it is [parked](super::parking). Its sender repeats it to carry it to a new sequencer. A waiter is tried right after
 //! each transaction that writes one of its keys, in order of arrival, and when one of its keys expires.
+//!
+//! A waiter is served only after a probe has shown that its node still responds. Repeated bundles carry their age, so a
+//! new sequencer restores the order. A wait that times out writes nothing, unless its bundle was repeated: the node
+//! then records an empty bundle, whose response says whether the pop has already happened.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_set};
 use std::ops::Bound;

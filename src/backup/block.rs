@@ -8,6 +8,15 @@
 //! - the first 4 bytes of the SHA-256 of the preceding 20 header bytes.
 //!
 //! Because the header has its own checksum, a reader can skip a corrupt body and continue with the next block.
+//!
+//! The file header is the 8 bytes `DMBACKUP` and the format version, 1, as a little-endian `u32`. A body is compressed
+//! with LZ4 unless that saves nothing.
+//!
+//! | Kind | Body |
+//! |--:|---|
+//! | 1 | JSON that describes what was backed up |
+//! | 2 | A postcard list of entries. Each entry has the namespace, a zero byte and the key, followed by the encoded record, or by nothing if the record is gone. |
+//! | 3 | JSON with the number of keys. This is the last block. |
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER;

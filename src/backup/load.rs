@@ -1,4 +1,4 @@
-//! Writes to an atomic namespace under a lease. `docs/design/atomic.md` describes the protocol.
+//! Writes to an atomic namespace under a lease. `src/atomic/leases.rs` describes the protocol.
 //!
 //! A restore calls [`Loader::lock`], [`Loader::replace_records`] and [`Loader::commit_restore`]. An import calls
 //! [`Loader::import`]. Every use ends with [`Loader::release`].

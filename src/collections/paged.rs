@@ -10,6 +10,9 @@
 //! The removal of a large range is *deferred* in the same way. It rewrites only the pages at the ends of the range, and
 //! leaves a *backlog* in the root page: the detached subtrees, and the [range tombstones](super::range_tombstones) of a
 //! sorted set. The backlog and the sizes of the primary tree are the last fields, and a stored page may lack them.
+//!
+//! A collection is divided into pages when a Redis command changes it and it exceeds 4 KiB. The removal of a range is
+//! deferred from 128 members. Until the backlog is cleared, a step of `ZSCAN` can return fewer members.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};

@@ -8,6 +8,43 @@
 //!
 //! A listener encodes its commands as an [`envelope`], and the [`interpreter`] of the node that has the keys decodes
 //! and runs them.
+//!
+//! # Adding a command
+//!
+//! A command is one function in `src/commands/types` and one row in `src/commands/table.rs`, which is sorted by name.
+//! This is all of `GETDEL`:
+//!
+//! ```text
+//! pub(crate) fn getdel(_: &[Bytes]) -> Parsed<'_> {
+//!     update(move |_, current| match string(current.value)? {
+//!         Some(bytes) => Ok((Write::Delete, Reply::Bulk(bytes))),
+//!         None => Ok((Write::Nothing, Reply::Null)),
+//!     })
+//! }
+//!
+//! update("getdel", 2, strings::getdel),
+//! ```
+//!
+//! It then works alone, in `MULTI` and in scripts, in both kinds of namespace, with grants, limits and metrics.
+//!
+//! | Row | The function | Example |
+//! |---|---|---|
+//! | `read`, `read_all` | Computes a reply from one key, or from several | `GET`, `SINTER` |
+//! | `put` | Returns a value that does not depend on the old one | `SETEX` |
+//! | `update` | Parses the arguments, and then computes a write from the key | `INCR` |
+//! | `store` | Computes a collection from other keys | `SINTERSTORE` |
+//! | `on_keys`, `blocks` | Reads and writes any keys, in an atomic namespace | `SMOVE`, `BLPOP` |
+//!
+//! Declare properties in the row, such as `.with(AddsData)`, instead of testing a command's name elsewhere.
+//!
+//! A command that needs the connection or the node has its function in `src/resp`. Its row names a `SessionCommand` or
+//! a `Handler`, which `src/resp/dispatch.rs` maps to that function. An `on_keys` command also needs a handler to work
+//! in ordinary namespaces.
+//!
+//! Test the function against a map in `src/commands/tests.rs`, add calls to `tests/resp/same.txt` to compare it with
+//! Redis, and regenerate the manual as `docs/development.md` describes. `cargo test --test sim redis_equivalence`
+//! checks that every command replies alike in all six settings. Add a line to its `FORMS` if the command takes keywords
+//! or several keys.
 
 pub mod abbreviation;
 pub mod access;

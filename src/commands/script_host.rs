@@ -1,4 +1,7 @@
 //! Runs scripts, and connects `redis.call` to the [`Executor`].
+//!
+//! In an ordinary namespace, each command on a collection scans or copies the whole value. A script avoids that cost
+//! from the 32nd consecutive call of commands on single members, such as `HSET`, `SADD`, `ZADD` and `RPUSH`.
 
 use std::cell::RefCell;
 use std::rc::Rc;

@@ -1,4 +1,8 @@
 //! Runs the commands of a transaction. A script that is sent alone is a transaction of one command.
+//!
+//! In an ordinary namespace, the command with a second key gets `CROSSSLOT` instead of `QUEUED`, and `EXEC` fails.
+//! `MGET`, `MSET`, `DEL`, `UNLINK`, `EXISTS` and `TOUCH` count as one command for each key. Other commands on several
+//! keys or on the whole database are rejected. A script must declare the key that the other commands use.
 
 use dynamomini_collections::ValueKind;
 use dynamomini_wire::blob::Blob;

@@ -3,6 +3,9 @@
 //! The machine performs no I/O and never waits. It takes a batch of [inputs](Input) and the current time, and leaves a
 //! batch of calls in its [`Output`], which the [driver](super::driver) carries out. An operation therefore needs no
 //! task, future, channel or timer of its own. It delivers its result to a callback, which must not block.
+//!
+//! Commands run inside the driver's task, so a change to a very large collection delays other keys, but scripts have
+//! their own threads.
 
 use std::collections::VecDeque;
 use std::future::Future;

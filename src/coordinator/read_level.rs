@@ -1,4 +1,10 @@
 //! The guarantee of a read, and the replicas that it queries.
+//!
+//! A *sloppy read* is an ordinary read while a majority of the owners responds. Otherwise it asks the reachable owners
+//! and fallback nodes, and accepts any number of responses. Fallback nodes count only when no owner is left to wait
+//! for, because they are quick to report that they have nothing.
+//!
+//! A scan repairs nothing. A scan of keys reads only the headers, so it does not notice a corrupt value.
 
 use std::time::Duration;
 

@@ -8,6 +8,12 @@
 //! | The relay fails | Next owner | Next owner |
 //! | The relay is slow | Next owner, in parallel | Keep waiting |
 //! | Some receipts are missing | An owner without a receipt | Done: the relay delivers the record later |
+//!
+//! The proposals of a full consensus round are relayed in the same way. A proposal that skips the prepare phase is not,
+//! because each receiver must check its base.
+//!
+//! Anti-entropy between sites is postponed by ten seconds, so that hints and local owners supply the missing records
+//! first. A node that copies a partition likewise starts with an owner in its own site.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};

@@ -3,6 +3,10 @@
 //! An owner stores a proposal when it votes for it, so a record can hold a write that later loses to another one. Such a
 //! key is read again as a linearizable get reads it. That read returns a chosen state, and completes the proposal if
 //! necessary.
+//!
+//! A watch sees only one owner's record, and therefore reads every key that it reports. A scan reads a key again if
+//! fewer than R replicas have the key's highest ballot. Its pages carry neither confirmations nor tombstones, which
+//! leaves two rare exceptions (see "Several failures" in `docs/design/storage-recovery.md`).
 
 use dynamomini_model::record;
 use dynamomini_model::version::Siblings;

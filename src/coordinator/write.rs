@@ -6,6 +6,10 @@
 //! 4. The version is [replicated](super::fanout) while the local log is being synced.
 //! 5. If the owners report versions that an [overwrite](super::overwrite) failed to replace, it is written again.
 //! 6. While the key's cache is behind with evicting, the response is delayed.
+//!
+//! A node that cannot coordinate a write forwards it once, to an owner that is up. If no owner is up, a fallback node
+//! coordinates a `put`. After W acknowledgements, replication continues in the background. If too many writes are
+//! already in that state, it finishes before the response, which applies backpressure.
 
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;

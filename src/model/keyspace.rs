@@ -5,6 +5,18 @@
 //! never sees the old records, even if they have not been deleted yet. Placement depends only on the namespace's name,
 //! and on whether it has [key groups](crate::group). The keyspace records both, so the position of a stored key follows from
 //! that key alone.
+//!
+//! - Replicas reject a keyspace that was dropped or that they do not know yet. Dropped data therefore needs no
+//!   tombstones, and an outdated coordinator gets no quorum from nodes that are up to date.
+//! - Outdated members can form a quorum among themselves, so a name is reused only after all members but one have
+//!   confirmed the drop.
+//! - A delayed write could still reach the successor, so a coordinator rejects a write that was sent before it learned
+//!   of the recreation.
+//! - A new catalog raises the floor of a node's dot counters, so the causal contexts of a dropped namespace never cover
+//!   writes to its successor.
+//!
+//! The catalog lists the last 1,024 drops. A node that misses more than that keeps their unreachable data until its
+//! store is replaced.
 
 use std::borrow::Borrow;
 use std::fmt;

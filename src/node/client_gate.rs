@@ -5,6 +5,10 @@
 //! catalog. It also opens after a timeout: a node that is cut off from the majority cannot catch up by waiting longer,
 //! but it can still serve requests that need few replicas. Requests from other nodes are never delayed. If they were,
 //! nodes that start at the same time would wait for each other.
+//!
+//! The timeout is two seconds. Waiting longer would not make the cluster safer, because a node that keeps running
+//! through the same network partition is equally outdated. Excluding both cases would need leases, which would make all
+//! reads depend on a majority of the whole cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -4,6 +4,18 @@
 //! partition, including those that keep it. They form a write quorum, so the absent member is afterwards no different
 //! from an owner that has missed writes. When it returns, it notices the partitions that it has not copied, and catches
 //! up.
+//!
+//! The change continues after ten seconds, if the next owners that are up are a majority, and meet R and W of every
+//! namespace in every site.
+//!
+//! Suppose that a partition moves from A, B and L to A, B and D, and that a write is on A and L only. If only D had to
+//! copy, skipping it would let a read of B and D miss the write. Once B has copied too, every earlier write is on a
+//! write quorum of the new owners, and every majority includes an owner that has the open consensus promises. D is then
+//! an owner that has missed writes, which the protocols tolerate anyway. A read below a quorum could still find the
+//! partition empty on D, so D catches up when it returns.
+//!
+//! The change does wait for a node that is joining, and for nodes that satisfy R or W without the others: one node if R
+//! or W is 1, or a majority in one site for `local-quorum`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,7 @@
 //! Proposes a catalog change to the voters, and waits until the members have adopted it.
+//!
+//! A voter that may have lost its data directory does not count for a catalog change until it has caught up. It does
+//! count for a layout change, so that an operator can remove the lost member for which that voter is waiting.
 
 use std::sync::Arc;
 use std::time::Duration;

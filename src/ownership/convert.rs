@@ -2,6 +2,20 @@
 //!
 //! The initial layout is computed from each node's own file, so it cannot list them: after an edit of the files, nodes
 //! would disagree on whether a namespace is atomic. The members agree on an ownership change instead.
+//!
+//! # The conversion
+//!
+//! Requests wait in the last stage of that change, until every member has finished its ordinary requests. A request
+//! that began under an earlier layout is rejected instead, because the change waits for it.
+//!
+//! Unless the catalog records that the conversion was forced, it must not discard siblings. A count at the time of the
+//! request cannot ensure that, so coordinators reject the writes that could add a sibling during the `copying` stage.
+//! At the end of that stage, the leader waits for the older hints, and then merges the keys of all owners that are up.
+//! If it finds siblings, it takes the conversion out of the change.
+//!
+//! A record from before the conversion has no change number, so the first transaction that reads it writes it again
+//! with one. The new causal context does not cover the earlier versions, so sessions and rollback detection treat every
+//! change as newer than any version from before the conversion.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -7,6 +7,9 @@
 //! 4. Flushes its store and records that it has finished copying for this layout version.
 //!
 //! An interrupted copy starts over. The tree comparison skips records that were already transferred.
+//!
+//! The node compares its trees with N − W + 1 current owners, which include at least one member of every write quorum.
+//! An owner that is catching up does not count, unless all old owners take part.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

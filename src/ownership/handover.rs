@@ -1,8 +1,12 @@
-//! Decides whether a former member may hand its records over. See `docs/design/tombstones.md`.
+//! Decides whether a former member may hand its records over.
 //!
 //! Garbage collection does not wait for a former member, whose records may therefore be older than tombstones that are
 //! gone. The members mark it in their stores before they collect without it. It hands over only under a *lease*, which
 //! it gets while no member has that mark. The members that grant the lease postpone garbage collection until it ends.
+//!
+//! A lease lasts ten seconds. The former member gets a lease if a majority responds, some of them remember it, and none
+//! has the mark. The lease is held in memory, so at least one member that has granted it must not restart before it
+//! ends.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -8,6 +8,8 @@
 //! All nodes then adopt the imposed layout, because its version is higher ([`Layout::imposed_by`]). The removed members
 //! may hold data that no other node has. They send this data to the current owners, as every removed member does when
 //! it reconnects.
+//!
+//! The version of an imposed layout jumps to the next multiple of one million.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -5,6 +5,9 @@
 //! stage. Concurrent leaders are harmless, because every stage is decided by a vote.
 //!
 //! Every node also polls a peer periodically for a newer layout.
+//!
+//! Members that are down need not enforce a stage, unless there are enough of them to form a quorum by themselves. A
+//! change of the replica count takes the same stages.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,6 +1,13 @@
 //! Recovers the catalog of a node that may have lost its data directory. Such a node does not know which member is out of
 //! date, and that member may not know either. The node therefore exchanges no records until it has the catalog of another
-//! member. See `docs/design/tombstones.md`.
+//! member.
+//!
+//! More precisely, it exchanges neither records nor ballots until it has adopted the catalogs of two members that have
+//! not lost theirs, because at most one of those is out of date. The catalogs of all members also suffice, except for
+//! those that were given up and the one that these catalogs name as out of date.
+//!
+//! In a cluster of three with one member down but not out of date, a new disk thus stays empty until that member
+//! returns or is given up. With `storage.out_of_date_after_ms = 0`, the node does not wait for a catalog.
 
 use std::sync::Arc;
 use std::time::Duration;

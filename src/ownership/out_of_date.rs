@@ -4,6 +4,20 @@
 //! 2. The member learns of that when it is back. It stops serving reads, and records that it is *returning* as soon
 //!    as its storage works.
 //! 3. It discards its outdated records, and removes the entry. It then catches up like a store that was rolled back.
+//!
+//! In detail, the return has these steps. The entry is the only state, so after a restart the member begins again.
+//!
+//! 1. It starts a new storage epoch and stops serving reads.
+//! 2. It changes the entry to *returning*. That ends any round, and the following ones wait for the member.
+//! 3. It finishes its work in flight and deletes its frontiers.
+//! 4. It fetches the digest of each of its records from another owner, and deletes the record unless the digests are
+//!    equal.
+//! 5. It flushes its store and removes the entry. The others still reject the records and ballots that it has sent
+//!    before that moment.
+//! 6. It catches up, which fences its old ballots and copies the missing records.
+//!
+//! Step 4 keeps a record that has no other owner. If all other owners have lost their copy, the record may be either a
+//! deleted one or the last copy, so the member waits for an operator.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,6 +3,10 @@
 //! The only founding member of a cluster has no member to ask whether it has lost its disk. Unless its configuration
 //! names a founding token, it starts an empty cluster. The members of the first cluster reveal that when they contact
 //! it: they have a layout that cannot exist without a vote of this node, and this node has not cast it.
+//!
+//! A sole founder that is configured without a token first listens for five seconds, because members keep probing a
+//! node that has failed. If it hears nothing, it starts an empty cluster. It discovers a mistake when it receives a
+//! layout for which it has not voted, and then stops serving, because its records could replace newer ones.
 
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;

@@ -1,5 +1,15 @@
 //! An acceptor's memory of forwarded operations, which lets a node repeat one at another owner. See "Deduplication" in
 //! `docs/design/requests.md`.
+//!
+//! Owners keep the IDs of applied requests in memory for ten minutes, or for the latest 1.6 million requests.
+//!
+//! An operation that changes nothing, such as a failed `SET NX`, leaves no ID, so a delayed attempt could change the
+//! key after the client has its reply. Attempts are therefore numbered, and a later attempt always runs a full round.
+//! Each owner remembers the highest number in a prepare, and every majority includes one of those owners. The later
+//! attempt also sends a proposal, which overrides whatever an earlier one has left at a minority.
+//!
+//! A node that forwards a command repeats it at the next owner in the same way. Acceptors keep the replies of forwarded
+//! commands for 30 seconds. Replies above 16 KiB are not kept, so such a repeated command ends as uncertain.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

@@ -3,6 +3,11 @@
 //!
 //! A loop never pauses to collect a larger batch. The messages of busy coordinators are large already, so a pause would
 //! only leave cores idle.
+//!
+//! A node has one shard for every four threads, and at most eight. The loops share one log through group commit,
+//! because a log per loop would multiply the syncs. That log writer is the expected limit on the cores that writes can
+//! use. Syncs run outside the network threads, so that a stalled disk blocks neither reads nor gossip. Every batch is
+//! synced by default, because syncing at an interval saves little CPU time and can lose acknowledged writes.
 
 use std::mem::take;
 use std::sync::Arc;

@@ -7,6 +7,19 @@
 //! which costs one more entry in causal contexts.
 //!
 //! This module does no I/O. The engines read and write the positions.
+//!
+//! A store starts a new epoch in these cases:
+//!
+//! | Case | Evidence |
+//! |---|---|
+//! | The store is new, empty, replaced or rolled back. | The position file, or the peers |
+//! | The process has crashed with durability `off` or `interval`. | The log has no clean shutdown. |
+//! | The machine has crashed. Disks may lie about syncs, so this applies to every durability. | The log has no clean shutdown, and the boot ID has changed. |
+//! | A part of the log is missing, or a corrupt record is about to be overwritten. | Checksums, and the chain of frame numbers |
+//! | A Redis server was flushed, has evicted records, or has failed over to a standby that lags. | An ownership marker, and the server's counts of evictions and writes |
+//! | The node has crashed, and a Redis standby may have been promoted. | The server's run ID or replication ID has changed, unless it syncs every write and has no standby. |
+//!
+//! Each start also raises the node's counters by 2^32, which protects the dots against an undetected loss.
 
 use dynamomini_common::env::Env;
 use dynamomini_model::types::Epoch;

@@ -16,6 +16,31 @@
 //!
 //! Calls are not cancel-safe: a dropped write may or may not be applied. Callers do their own batching, and each call
 //! is one log frame, Redis pipeline or Redis script.
+//!
+//! # The data directory
+//!
+//! | Path | Contents |
+//! |---|---|
+//! | `lock` | The lock that a running node holds, with its process ID |
+//! | `store/log/*.log` | The log, in files of 1 to 512 MiB |
+//! | `store/log/*.keys` | The keys and headers of a log file, for a fast startup. Optional. |
+//! | `store/log/synced.mark` | The last frame that is known to be on disk: `DMMARK01`, a checksum and the frame number, 8 bytes each. Optional. |
+//! | `store/log/*.mark` | Otherwise empty markers of lost or corrupt data |
+//! | `store/store.lock` | The lock of the process that has the store open |
+//! | `store/db` | An empty fjall database from 0.5.0 or earlier. It may be deleted if `store/log` exists. |
+//! | `store/store.memo`, `redis.state` | The position file of the embedded engine or the Redis engine |
+//! | `founding`, `layout`, `vote` | The cluster's initial parameters, the current layout and catalog, and this node's vote on the next ones |
+//! | `founding.token`, `founder` | The right to found a cluster, and whether the node has founded one alone |
+//! | `informed`, `missed-copy` | Whether the node has the catalog, and whether it has gained partitions while it was down |
+//! | `awaited`, `abandoned`, `awaited-obstacle` | The members that a recovery waits for, and those that an operator has given up |
+//! | `members` | The members that this node has learned through gossip |
+//! | `accepted.crl` | The certificate revocation lists in force, in DER |
+//! | `siblings` | The namespaces that this node has served with siblings |
+//! | `tasks` | Paused and recently finished tasks |
+//! | `gossip.keys`, `endpoint.keys` | Secret keys for gossip and for the QUIC endpoint |
+//! | `trees` | The hash trees, saved during a clean shutdown |
+//!
+//! A file that ends in `.old` is the previous version of the file with the same name.
 
 pub mod awaited;
 mod cache;

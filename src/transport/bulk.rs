@@ -1,4 +1,16 @@
 //! Decides which frames are too large for a lane, and sends each of them on its own stream at a lower priority.
+//!
+//! Opening a QUIC stream for each request is expensive, but with a single stream, one lost packet blocks all requests.
+//! Requests therefore share a few lanes: by default one if the round trip is below 5 ms, and sixteen otherwise. QUIC
+//! sends the classes of frames in this order:
+//!
+//! | Frame | Stream |
+//! |---|---|
+//! | Up to 4 KiB, or up to 64 KiB and a quarter of the congestion window | A lane |
+//! | Any other frame up to 64 KiB | Its own |
+//! | Larger frames, hints and anti-entropy messages | Its own, at the lowest priority |
+//!
+//! A stream of its own is cancelled when its caller stops waiting.
 
 use std::time::Duration;
 

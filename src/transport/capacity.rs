@@ -10,6 +10,19 @@
 //! just delivered, and takes what is still lost as the random loss.
 //!
 //! Lowering the window to what the path delivers follows Westwood+, and draining to measure follows BBR.
+//!
+//! A sample has at least one round trip and 32 packets:
+//!
+//! | Observation | Effect on the window |
+//! |---|---|
+//! | No queue, and no more than the path's random loss | It grows, and faster with each such sample. |
+//! | A queue in three consecutive samples | It falls to what the path carries without the queue. |
+//! | More than the random loss in three consecutive samples | For one sample, it is below what the path has delivered. What is still lost is random. The window then returns, less the share that congestion has wasted. |
+//! | No queue and less than 30% loss, at a rate below that of an earlier steady load | It grows by at least a quarter. |
+//! | An ECN mark | It falls by 30%, once per round trip. |
+//!
+//! Loss and delay lower the window only while the window holds the sender back. A delay that stays the same when the
+//! sender slows down is a longer route, and no queue.
 
 use std::time::{Duration, Instant};
 

@@ -5,6 +5,9 @@
 //!
 //! An encoded body consists of the uncompressed length (u32, little endian) followed by an LZ4 block. A length of 0
 //! means that the remaining bytes are not compressed.
+//!
+//! A body is compressed if the round trip is 5 ms or more, and only if that saves at least an eighth. An observer who
+//! counts bytes on the path can learn how similar the records in a message are.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use dynamomini_common::meter::Counter;

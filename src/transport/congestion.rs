@@ -7,6 +7,13 @@
 //! - [`crate::capacity`] models what the path carries without a queue. It uses the capacity that Reno leaves idle.
 //!
 //! Retransmission remains QUIC's responsibility.
+//!
+//! quinn's BBR is no alternative, because requests fail under it too. The window starts at 48 KiB and holds at least
+//! four packets, unless all packets are being lost. A link counts as *slow* while its window is below 48 KiB.
+//!
+//! The tests in `src/transport/tests/links` run QUIC over 500 generated links, whose rate, delay, queue, jitter and
+//! loss change during a run. They check the delay of a steady load, the throughput and queue of a bulk transfer, and
+//! the share of a competing Reno flow. That share is smallest behind a policer.
 
 use std::any::Any;
 use std::sync::Arc;

@@ -9,6 +9,11 @@
 //! have a lower priority, so large bodies never block small ones. The limit depends on the path (see `bulk.rs`).
 //!
 //! A connection does not reconnect (see [`crate::pool`]).
+//!
+//! A request that moves records between two nodes outlives its timeout for as long as its body or its reply moves at
+//! least 4 KiB per second, and the receiver gets the whole timeout after the last byte. A record therefore crosses a
+//! slow link once, even if its client has given up. The extension lasts for at most two minutes, and for at most 16
+//! requests per connection. Client requests and forwarded commands keep their deadlines.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -6,6 +6,9 @@
 //! requests fail immediately instead of waiting for their deadlines.
 //!
 //! A link never retries a request, because only the caller knows whether a retry is safe.
+//!
+//! Two lost packets can stall a handshake. A client therefore starts a second one after a second, and replaces a
+//! connection whose peer stays silent instead of confirming the handshake.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

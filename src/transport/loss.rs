@@ -3,6 +3,17 @@
 //! Duplication starts at a loss on a path that is far, lossy, lightly loaded and not congested. It stops at the first
 //! sign of congestion, after [`QUIET_PERIOD`] without a loss, and otherwise after [`DUPLICATION_PERIOD`]. It then needs
 //! another loss to start again, because the duplicates themselves may have been causing the losses at a policer.
+//!
+//! A connection duplicates only while all of these hold:
+//!
+//! - Its round trip is at least 5 ms, and it has lost more than about 0.6% of its packets, on more than one occasion.
+//! - The path shows no queue and is not slow, and the connection does not fill its window.
+//! - Fewer than a quarter of its packets are lost together with their duplicates, as they would be at a policer.
+//! - It sends at most 1 MiB/s, which also bounds the cost of the duplicates.
+//!
+//! If losses are independent, both copies leave together. If they come in bursts, the duplicate follows after twice the
+//! length of a burst, and at most a third of the round trip. That length is the time in which the connection sends as
+//! many packets as it typically loses at once.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,5 +1,10 @@
 //! The progress of a large reply, which tells the caller not to repeat its request at another node. A second copy of the
 //! reply would usually share the caller's link with the first, and delay both.
+//!
+//! The reply counts as stalled after 250 ms and two round trips without data.
+//!
+//! A backup requests many pages at once, and their replies queue behind each other. It therefore waits for a page for
+//! as long as the peer sends any data at that rate, up to the 30 seconds of the backup's own request.
 
 use std::task::Waker;
 use std::time::Duration;

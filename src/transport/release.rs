@@ -7,6 +7,9 @@
 //!
 //! No request can be sent on an incoming connection that is not duplex. A node opens such connections to contact its
 //! seeds and while it shuts down. They get the [`Release`] that the latest check of the same node has found.
+//!
+//! Before its first check, such a node may gossip, but not use the replica. Members of 0.5.0 accept a node of 0.4.0 and
+//! spread its gossip record. This release treats such a member as failed.
 
 use std::collections::BTreeMap;
 

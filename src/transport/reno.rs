@@ -2,6 +2,9 @@
 //!
 //! Unlike quinn's version, it falls at once to the bytes in flight, as RFC 7661 suggests. A window that was never filled
 //! would otherwise need many round trips of heavy loss to reach the capacity of the path.
+//!
+//! A full queue may drop only the packets of flows that are not paced, so Reno also backs off when the delay returns to
+//! that of its last loss.
 
 use std::time::Instant;
 

@@ -3,6 +3,11 @@
 //! All randomness derives from one seed, so that a simulation can reproduce a run byte for byte. In production the seed
 //! comes from system entropy. The caller is responsible for persisting the `EndpointKeys`, which must survive a
 //! restart.
+//!
+//! QUIC acknowledges every second packet, so each batch of writes would get a packet of its own before its response.
+//! That costs a system call on one node and a wakeup on the other. Nodes and clients therefore use QUIC's
+//! acknowledgement frequency extension: a peer may leave 10 packets unacknowledged for up to 5 ms, unless it notices a
+//! loss. The usual minimum congestion window is larger than that, so a bulk transfer does not wait for the timer.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The leases under which restores and imports load records into an atomic namespace (see `docs/design/atomic.md`).
+//! The leases under which restores and imports load records into an atomic namespace (see `src/atomic/leases.rs`).
 
 use serde::{Deserialize, Serialize};
 

@@ -4,6 +4,9 @@
 //! that every batch sees the latest chosen change of the key, although changes leave the register, owners fall behind or
 //! lose their disk, and tombstones are collected. The first change is either in the register itself, or in a staged
 //! record to which the register refers. The second sequencer reads the key either from a majority or from its own store.
+//!
+//! The checker explores all interleavings of up to three batches, and must find twenty planted bugs. Sessions, their
+//! order, waiters, pages, snapshots, leases and layouts are not modeled.
 
 use stateright::{Checker, HasDiscoveries, Model, Property};
 

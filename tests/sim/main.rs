@@ -4,6 +4,22 @@
 //! Start with `world` (clock and tasks), `network` and `cluster`, which make up the harness. `swarm` combines features and
 //! faults at random, and judges each run with general checkers. `cost` checks what the cost of each command grows
 //! with. The remaining modules are hand-written scenarios, of which the everyday suite runs those in `everyday`.
+//!
+//! These filters print figures in virtual time. Run them with
+//! `cargo test --release --test sim FILTER -- --include-ignored --nocapture`.
+//!
+//! | Filter | Prints |
+//! |---|---|
+//! | `costs_grow` | The counts of the cost test |
+//! | `round_trips` | The round trips of each operation, and the rate of a contended counter |
+//! | `figures` | The detection times and traffic of gossip, for each `gossip.preset` |
+//! | `measure_slow_nodes` | The latency of reads from slow nodes, with and without hedging |
+//! | `measure_throughput` | The throughput and loss on lossy links |
+//! | `sites::` | The latency of `local-quorum` requests, and the bytes that a write sends between sites |
+//!
+//! Put a test into `everyday` only if it is fast without optimization. The same holds for `tests/cluster/everyday`. The
+//! targets `sim-everyday` and `cluster-everyday` compile only those tests, as in
+//! `cargo test --test sim-everyday everyday::`.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "this crate is tests only")]
 

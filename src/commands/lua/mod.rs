@@ -5,6 +5,13 @@
 //! limits on time and memory. Lua's own pattern matcher can neither be interrupted nor limited in depth, so `strings`
 //! replaces it. `redis`, `cjson`, `cmsgpack`, `packing` (the `struct` library) and `bit` are the libraries that Redis
 //! adds. `full_hash.h` changes how Lua hashes strings.
+//!
+//! Scripts can observe these minor differences from Redis, besides those in `docs/reference/redis.md`:
+//!
+//! - `redis.replicate_commands`, `redis.set_repl`, and the flags of a `#!lua` line other than `no-writes` have no
+//!   effect.
+//! - `redis.call` takes up to about 7,900 arguments.
+//! - `cjson` options and `math.randomseed` last until the end of the script.
 
 mod bit;
 mod budget;

@@ -9,6 +9,15 @@
 //!
 //! [`paxos`], [`evaluate`] and the [`contention`] policy make the decisions, and perform no I/O. A [`round`] gives them
 //! the state of the cluster.
+//!
+//! # Deadlines
+//!
+//! An operation must not follow a write that was sent after its deadline, however long a node is paused. A receiver
+//! therefore subtracts the measured transit time from the timeout, and the proposer checks the deadline again after it
+//! has read the base. That is enough, because a proposal is accepted only on top of its base.
+//!
+//! A proposal that has reached only a minority can still be chosen later, until the key is written again. A read does
+//! not always prevent that, because the absence of a proposal is confirmed without regard to promises.
 
 mod completion;
 mod contention;

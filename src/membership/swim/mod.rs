@@ -92,7 +92,7 @@
 //! | 1000 | 2.02 s, 2.76 s | 3.50 s, 4.20 s | 10 |
 //!
 //! Like Linux, simulated hosts rate-limit port-unreachable errors to about one per second per peer.
-//! `docs/design/testing.md` has the command that measures all presets. With the `wan` preset on a
+//! `tests/sim/main.rs` has the command that measures all presets. With the `wan` preset on a
 //! 150 ms network with 1% loss, no healthy member was suspected in 600 s.
 //!
 //! With 40% loss on every path for 300 s, no member was falsely declared dead in 10 runs with 16 members, 5 runs with

@@ -6,6 +6,13 @@
 //! An overwrite that bypasses consensus carries a *mark*, which is the first entry of its `supersedes` list. The entry's
 //! `client` is derived from the overwrite's request ID, and its `sequence` is the timestamp that orders the overwrite. A
 //! release that does not know the mark may copy it to a later version, where it no longer matches.
+//!
+//! The other marked versions are hidden instead of removed, so the merge stays associative, and a duplicate that is
+//! later dropped cannot take a newer value with it.
+//!
+//! A consensus proposal can miss such an overwrite too. Picking the later timestamp would let `EXPIRE` bring back a
+//! value that `DEL` has removed. As in Gryff (Burke, Cheng and Lloyd, 2020), a read-modify-write is therefore ordered
+//! directly after the value that it has read.
 
 use crate::limits;
 use crate::version::dot::{Dot, RequestId};

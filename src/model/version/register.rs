@@ -11,6 +11,8 @@
 //! - `request` is not a real request ID. Its `client` is the number of own requests. Its `sequence` is the ballot if
 //!   the proposal contains an overwrite. If not, it is the time of the key's last overwrite, marked with
 //!   [`READ_MODIFY_WRITE`], or the time of the key's creation, marked with [`CREATED`] as well.
+//!
+//! A proposal with a lower ballot removes no ordinary versions in a merge, because it may never have been chosen.
 
 use std::fmt;
 

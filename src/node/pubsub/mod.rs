@@ -10,6 +10,8 @@
 //! A sequencer appends the notifications of its transactions to the log of its own node. Each follower puts the
 //! notifications of a namespace back into the order of their commits (module `order`), because they may come from
 //! several logs.
+//!
+//! A node that crashes just after its start can lose messages without a gap being reported.
 
 mod follow;
 mod log;

@@ -3,6 +3,11 @@
 //! The catalog has no agreement protocol of its own, and reuses the protocol of the layout. A [`CatalogChange`] yields
 //! a [`Proposal`], which consists of the next layout version and the new catalog. The members vote on this proposal as
 //! they do on any other layout change. `docs/design/ownership.md` describes the design.
+//!
+//! A revocation names a public key, because the renewals of a certificate have the same key. A node closes the affected
+//! connections before it acknowledges the catalog. A node keeps every revocation that has not expired by its own clock,
+//! even if a newer catalog omits it. Neither pruning with a wrong clock nor a removal without a majority can therefore
+//! readmit a certificate at that node.
 
 mod change;
 mod choices;

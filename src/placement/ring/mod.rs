@@ -49,6 +49,11 @@
 //! count, both halves of a partition keep the owners of the original partition ([`Ring::cut_into`]).
 //!
 //! This module is deliberately independent of liveness, data transfer and member discovery.
+//!
+//! # References
+//!
+//! - Thaler and Ravishankar, *Using Name-Based Mappings to Increase Hit Rates*, 1998
+//! - Gale and Shapley, *College Admissions and the Stability of Marriage*, 1962
 
 mod balance;
 mod order;

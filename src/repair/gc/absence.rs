@@ -7,6 +7,13 @@
 //! A member whose storage is down still passes its clients' writes to the other owners, but stores none of them, so
 //! they do not weaken the conditions. If its store works after all, the case is that of a member that reconnects just
 //! before it is recorded: the quorum includes another node, and the witnesses synchronize once more.
+//!
+//! A member for which a node with a new disk is waiting is never recorded, because the two may have been the quorum of
+//! a write.
+//!
+//! While the entry says *absent*, the other nodes exchange no records, hints or ballots with the member. Gossip and the
+//! votes on the layout continue. Every participant of a round has adopted the entry before the round begins, and the
+//! round's drain ends the requests that were admitted earlier.
 
 use std::time::Duration;
 

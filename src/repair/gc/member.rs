@@ -1,4 +1,12 @@
 //! A member's part in a round of garbage collection. [`super::round`] explains the steps.
+//!
+//! A purge stores three numbers in the same batch as the removal. None of them grows with the number of keys.
+//!
+//! | State | Purpose |
+//! |---|---|
+//! | The *floor*, per node | New dot counters start above the highest one removed, so a dot never identifies two values. |
+//! | The *fence*, per node | The node rejects all ballots up to the removed record's. A new proposal therefore wins over a copy of the tombstone that another owner still holds, and a delayed proposal is not accepted. |
+//! | The *frontier*, per partition and namespace | This is the latest timestamp removed. The node has seen every version up to it, so such a version that the node does not know must have been removed. A rolled-back store and a restore use this to discard deleted values. |
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -22,6 +22,12 @@
 //! The member that the catalog records as absent takes no part (see `docs/design/tombstones.md`).
 //!
 //! This module reaches the members only through [`Members`], which the tests implement with a model.
+//!
+//! No round runs during an ownership change, and all horizons stay before the start of a running snapshot. A record
+//! that is just too young in step 5 waits for the next round, which is why a tombstone outlasts
+//! `storage.reap_after_ms`.
+//!
+//! A record's time of death is the latest timestamp or expiry among its versions.
 
 use std::collections::BTreeSet;
 

@@ -5,6 +5,19 @@
 //! member with `dynamomini accept-loss`.
 //!
 //! A node that has lost the only copy of some partitions waits for the same command. It then lists itself as awaited.
+//!
+//! All ways in which the wait can end are:
+//!
+//! | Event | What can be lost |
+//! |---|---|
+//! | The member responds. | Nothing |
+//! | An operator removes or replaces the member, or runs `accept-loss`. | Writes that only this node and the member had |
+//! | The member is out of date, and this store or a third owner has its writes. | Nothing that a quorum has acknowledged |
+//! | This node was out of date, and a witness serves each tree that it shares with the member. | Nothing that a quorum has acknowledged |
+//! | Two seconds have passed, one other owner has responded, and the only reason for catching up is a machine crash with durability `every-batch`. | Nothing, unless the disk has lied about a sync |
+//!
+//! In the last case, the completed syncs are the evidence, and catching up is only a precaution. A cluster therefore
+//! returns from a power cut without an operator, even if one machine stays down.
 
 use std::collections::BTreeSet;
 use std::io;

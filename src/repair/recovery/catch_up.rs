@@ -8,6 +8,15 @@
 //! 3. The node runs one anti-entropy exchange with every other owner. Later writes reach the node through normal
 //!    replication. The node does not wait until the root hashes are equal, because that rarely happens under heavy writes.
 //! 4. The node serves the tree.
+//!
+//! A node that is catching up accepts writes, and leaves coordination to the other owners where possible. It first
+//! checks that it has the newest layout. While an owner is down, the node copies their shared trees from an owner that
+//! is up, which restores their redundancy. Only the end of catching up is stored, so a restart repeats the steps for
+//! all trees.
+//!
+//! Step 1 has two limits. An owner that has lost data itself can prove nothing, and if no owner can, a deleted key may
+//! reappear. A write that exists only on this node can be mistaken for a deleted one if its coordinator's clock was
+//! behind.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

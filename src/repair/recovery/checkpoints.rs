@@ -1,6 +1,29 @@
 //! Decides at startup whether the store can be trusted, by comparing it with the checkpoint and the writes that the
 //! other members remember for this node. Afterwards, this node sends its checkpoints to the other members and stores
 //! their checkpoints.
+//!
+//! At startup, a node asks its peers for their evidence for up to three seconds, and then decides:
+//!
+//! | Result | Epoch | Reads |
+//! |---|---|---|
+//! | The store is at or beyond everything that the peers have seen. | Kept | Served |
+//! | The store is behind, is empty although peers know it, or has itself detected a loss. | New | After catching up |
+//! | Some peer has not responded. | New | Served. The node catches up if that peer later reports more than the store had at startup. |
+//! | The node has crashed, so its peers may hold versions that it has sent but never synced. | New | Served |
+//!
+//! Whatever the result, a node votes on a key only after a majority of the key's owners, counting itself, has
+//! responded. A rolled-back node that starts before its peers therefore hears from them first.
+//!
+//! Two rollbacks can go undetected, and the node then serves stale values until anti-entropy repairs them:
+//!
+//! - A snapshot of a crashed node is newer than the last checkpoint, and every peer that has seen later writes has
+//!   restarted.
+//! - A snapshot includes the position file, and every member that knows a later state is down. That looks like an
+//!   ordinary restart. A Redis standby counts as such a snapshot if it first connects less than ten seconds before the
+//!   node crashes, and is both promoted and restarted before the node returns.
+//!
+//! A node with an empty store that is not yet in the layout needs responses from only half of the members, so it can
+//! join while another is down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

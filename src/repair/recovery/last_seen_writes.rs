@@ -4,6 +4,10 @@
 //!
 //! Each node remembers two writes per peer, in memory only. Losing them in a restart is acceptable, because checkpoints
 //! cover everything older.
+//!
+//! A store applies batches in order. If it has the last acknowledged write, it therefore has every write that it had
+//! acknowledged when that write was sent. A snapshot that was taken among concurrent writes can lack one of them
+//! without being detected, and anti-entropy repairs that write.
 
 use dynamomini_handles::NodeHandles;
 use dynamomini_model::types::NodeId;

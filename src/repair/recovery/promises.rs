@@ -4,6 +4,20 @@
 //! which it has not voted. To recover, the node makes the other owners reject those ballots (fencing) and then synchronizes its
 //! partitions with them. Afterwards, every proposal that relied on a forgotten promise is either stored locally or can
 //! no longer be accepted. This needs all owners of a tree, so the trees with an owner that is down are settled later.
+//!
+//! Until then, the node still confirms the proposals that it has voted for, because a later promise does not take a
+//! vote back. To recognize them, it stores a list of the *unvoted* keys, whose proposal came from a merge while a
+//! higher ballot may have been promised.
+//!
+//! Other events can invalidate promises too:
+//!
+//! | Event | Handling |
+//! |---|---|
+//! | An owner loses its disk. | It fences all ballots that the other owners have used, and votes only after it has caught up. |
+//! | A record is corrupt. | The owner does not vote on the key until it accepts a newer proposal or completes a promise recovery. |
+//! | A tombstone is collected. | The owner rejects all ballots up to the tombstone's. |
+//! | Ownership changes. | Rounds and reads need a majority of both the old and the new owners. A new owner takes over the open promises of the owners that it copies from. |
+//! | A backup of another cluster is restored. | Its proposals become ordinary versions, because the ballots of two clusters are unrelated. |
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,7 +1,11 @@
 //! Lets a member that returns from a long absence catch up while another owner is down.
 //!
 //! A *witness* is an owner whose store has every write that the member has helped to acknowledge. The member has lost
-//! nothing else, so one witness for each tree is enough. See `docs/design/tombstones.md`.
+//! nothing else, so one witness for each tree is enough.
+//!
+//! The synchronization before the member is recorded as absent does not make an owner a witness, because the member can
+//! reconnect to a node that has not adopted the entry yet. Each node therefore becomes a witness by synchronizing once
+//! more after all others enforce the entry.
 
 use std::sync::Arc;
 use std::time::Duration;

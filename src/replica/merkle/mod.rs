@@ -6,6 +6,8 @@
 //! and [`PeerDigests`] compares a page of records.
 //!
 //! This module is pure. It handles only digests, never values, and does no I/O or scheduling.
+//!
+//! A record that fails its checksum counts as missing from its tree, so another owner sends it.
 
 mod compare;
 mod forest;

@@ -1,4 +1,7 @@
 //! `RENAME` and `RENAMENX`. The two keys have different owners, so the value is copied and the source is then deleted.
+//!
+//! The source is deleted only if no client has written it meanwhile, so no linearizable write to it is lost. If two
+//! clients rename one key, at most one gets `OK`.
 
 use std::sync::Arc;
 

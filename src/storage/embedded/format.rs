@@ -1,7 +1,66 @@
 //! The encoding of log files. A file starts with a file head, which is followed by frames. Each frame holds one batch
-//! of writes. `docs/design/file-formats.md` has the byte layout.
+//! of writes.
 //!
 //! This module does no I/O. Decoding terminates without a panic on any input.
+//!
+//! Each stored key starts with its keyspace and a zero byte. Numbers are little-endian, and checksums are 64-bit XXH3
+//! unless stated otherwise.
+//!
+//! A log file starts with two copies of its head, at offsets 0 and 4096:
+//!
+//! | Offset | Size | Field |
+//! |--:|--:|---|
+//! | 0 | 7 | `DMSTORE` |
+//! | 7 | 1 | Format version, 3 |
+//! | 8 | 8 | Checksum of the rest of the head |
+//! | 16 | 8 | File number. A reused file gets a new one. |
+//! | 24 | 8 | Number of the oldest file that is part of the log |
+//! | 32 | 8 | Number of the last valid frame before this file |
+//! | 40 | 2 | Length of the owner |
+//! | 42 | 2 | Number of gaps |
+//! | 44 | 16 | Random salt |
+//! | 60 | | Owner: node, cluster and partition count, as text |
+//! | | 16 each | Gaps: the numbers of the frames before and after a range of missing frames |
+//!
+//! Frames follow from offset 8192, each aligned to 8 bytes. A frame consists of a head, its entries, and their values
+//! in the same order. The head is:
+//!
+//! | Offset | Size | Field |
+//! |--:|--:|---|
+//! | 0 | 8 | SipHash-1-3, keyed with the salt, of the frame's offset and the XXH3 of the rest of the head and the entries |
+//! | 8 | 4 | Marker: the first 4 bytes of the salt |
+//! | 12 | 4 | Total length of the entries |
+//! | 16 | 8 | Frame number |
+//! | 24 | 8 | Number of the previous frame |
+//! | 32 | 8 | Number of the last frame that is known to be on disk |
+//! | 40 | 8 | Storage epoch |
+//! | 48 | 8 | Number of times that the store has been opened |
+//! | 56 | 4 | Total length of the values |
+//! | 60 | 4 | Flags: 1 for a clean shutdown, 2 if every batch is synced |
+//!
+//! Each entry is:
+//!
+//! | Offset | Size | Field |
+//! |--:|--:|---|
+//! | 0 | 8 | Checksum of the value |
+//! | 8 | 4 | Bucket |
+//! | 12 | 4 | Length of the value |
+//! | 16 | 2 | Length of the key |
+//! | 18 | 1 | Type: 1 for a value, 2 for a deletion, 3 if the value was unreadable during cleaning |
+//! | 19 | 1 | Length of the record's header in units of 16 bytes, rounded up, or 0. It includes 4 bytes of values that exceed 4 KiB. |
+//! | 20 | | Key |
+//!
+//! Files are reused, so old values lie beyond the end of the log, and recovery has to search through values to get past
+//! a corrupt frame. The salt ensures that bytes from a client never pass as a frame, even if they are a copy of a log.
+//!
+//! # Format 2
+//!
+//! Format 2 has no salt. Its file heads are at offsets 0 and 2048, with the owner at offset 44 and ending in
+//! `, storage format 2`. Frames start at 4096, their marker is `DMF2`, and their checksum is a plain XXH3.
+//!
+//! A client that knows the epoch and the frame numbers can forge such a frame in two cases: the file is corrupt, or its
+//! writer has crashed exactly at the forged frame's offset. A clean shutdown before the upgrade rules out the second
+//! case.
 
 use dynamomini_model::types::{Bucket, Epoch};
 use siphasher::sip::SipHasher13;

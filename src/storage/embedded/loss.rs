@@ -10,6 +10,11 @@
 //!
 //! The *deletion marker* tells the next start that a log file was deleted under the running node. A log that ends early
 //! would otherwise look corrupt.
+//!
+//! While the loss marker exists, each partition must be exchanged with at least one other owner before it is served.
+//! The node also deletes its frontiers. Otherwise, the other owners would conclude that the lost records had been
+//! collected, and would discard their own copies. The unsynced writes that a power cut loses do not count as lost
+//! frames.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};

@@ -2,7 +2,7 @@
 //!
 //! Each batch becomes one frame. The frame is appended to the newest file, synced if [`Durability`] requires it, and
 //! only then applied to the index. When there is enough garbage, each batch also copies live records out of an older
-//! file, until that file can be reused. `docs/design/file-formats.md` describes the files.
+//! file, until that file can be reused. `format` has the byte layout.
 //!
 //! A node overwrites small records at random keys, and by default each batch must be on disk before it is acknowledged.
 //! An LSM tree would rewrite every record several times, and that I/O would delay the syncs that writes wait for. The

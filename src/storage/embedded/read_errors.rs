@@ -4,6 +4,8 @@
 //! counts as corrupt is soon overwritten or dropped, so a failed read is only an error at first. The value counts as
 //! corrupt once [`limits::STORE_READ_TRIES`] spaced attempts in a row have failed while the rest of its file was
 //! readable.
+//!
+//! That takes three minutes. An outage of the whole device destroys nothing, however long it lasts.
 
 use std::collections::BTreeMap;
 use std::io;

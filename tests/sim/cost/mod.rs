@@ -2,6 +2,8 @@
 //! and fails if a cost follows a dimension that the case has not declared.
 //!
 //! `COST_CASES=lpos,lrem` and `COST_DIMENSIONS=Members` limit a run to some cases and dimensions.
+//!
+//! A count fails if it more than triples. The test cannot see CPU time that neither allocates nor performs I/O.
 
 mod case;
 mod fixture;

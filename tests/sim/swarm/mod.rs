@@ -12,6 +12,41 @@
 //! | `directed` | Plans that stage combinations of storage faults which few seeds select. |
 //! | `violation` | The kinds of failure. |
 //! | `summary` | The totals of many runs. |
+//!
+//! A run has up to four rounds, in which up to three faults overlap while clients send requests. The faults are then
+//! healed, and the cluster must recover without an operator, unless no node has an intact copy of a corrupt record.
+//! Only one node loses data at a time. Only its peers can notice an outdated disk, so a rollback or a lying disk is
+//! combined with no other fault except clock jumps.
+//!
+//! Errors cannot make a set of runs pass: 70% each of the reads, writes and transactions must have a definite outcome,
+//! and 30% of all small requests must have been required to succeed. The summary also lists the rare branches that no
+//! seed has reached.
+//!
+//! # What is not checked
+//!
+//! - The Redis storage engine's own code, real sockets, TLS on the Redis listener, backup files, the command line and
+//!   the admin listener. `tests/cluster` covers those.
+//! - Real memory use and CPU time, and the lengths of queues while clients are sending. Time stands still while code
+//!   runs.
+//! - Races between threads. Tasks are reordered only at their `await` points.
+//! - Delays of Redis connections, which are in-memory pipes outside the simulated network.
+//! - Contended keys with R or W below a majority, and wrong clocks where concurrent writes are ordered by time.
+//! - The growth of a session's contexts after a node has lost data, and the exceptions to the guarantees.
+//! - Grants, rate limits, certificate changes, most uses of `accept-loss`, and mixed protocol versions. These have
+//!   hand-written scenarios, like other sequences that random faults would rarely produce.
+//!
+//! # Variables
+//!
+//! | Variable | Meaning |
+//! |---|---|
+//! | `SIM_FIRST`, `SIM_SEEDS` | The first seed and the number of seeds. The hand-written scenarios use them too. |
+//! | `SIM_THREADS`, `SIM_REDUCTIONS` | The number of threads, and of failures that are reduced (3 by default) |
+//! | `SIM_SEED` | The one seed to replay |
+//! | `SIM_ONLY` | The features, knobs and faults of that seed to keep, such as `RedisClients,Pause` |
+//! | `SIM_WITH` | Features and knobs that every seed gets in addition to its own, such as `Ledger,Queue` |
+//! | `SIM_TRACE` | A filter for the nodes' log records to print, such as `info` |
+//! | `SIM_LOG` | A file for every packet and event of the run |
+//! | `LINEARIZABLE_FULL_HISTORY` | If set, a failure prints the key's whole history. |
 
 mod applications;
 mod change;

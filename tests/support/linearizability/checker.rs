@@ -3,6 +3,17 @@
 //! This is the algorithm of Wing and Gong ("Testing and Verifying Concurrent Objects", 1993) with the memoization of
 //! Lowe ("Testing for Linearizability", 2017). It is a depth-first search that never visits a configuration twice. A
 //! configuration is a set of linearized operations together with the resulting state of the key.
+//!
+//! Errors are part of the history:
+//!
+//! | The client sees | The operation |
+//! |---|---|
+//! | A reply, or an error that depends on the value | Takes effect between request and reply, and the model gives the same reply |
+//! | An uncertain outcome, a timeout or a lost connection | Takes effect once at a later time, or never |
+//! | Any other error | Never takes effect |
+//!
+//! The checker is tested with falsified histories and against an exhaustive search, and the model by running the
+//! workload against `redis-server`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write};

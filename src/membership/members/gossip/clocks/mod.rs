@@ -2,6 +2,13 @@
 //!
 //! Every handshake yields a reading. Further readings are requested only at startup, after a step and while some clock
 //! is wrong.
+//!
+//! Every use of the time compares the host's clock with the monotonic clock, so the first request after a step notices
+//! it. The bounds then include both the old and the new time until the next reading. A node never sets the host's
+//! clock, and still uses it to check certificates.
+//!
+//! An error of less than 10 ms plus a round trip goes unnoticed. If a host's wall clock and monotonic clock stand still
+//! together, the node notices that only at its next gossip handshake.
 
 mod vote;
 
