@@ -1,17 +1,4 @@
 //! The backup manifest, stored as JSON so that operators can read it.
-//!
-//! These fields are missing from older manifests:
-//!
-//! | Field | Since | Contents |
-//! |---|---|---|
-//! | `settings` | `a67791e1` | Each namespace's copies per site (`n`), quorums, conflict policy and TTL |
-//! | `keyspaces` | `a67791e1` | The keyspace of each namespace that was created at run time |
-//! | `checksum` | `a67791e1` | The SHA-256 hash of all text before this last field, without whitespace |
-//! | `site_copies` | `487f554d` | The sites that have their own number of copies. Without this field, `n` is the total of all sites. |
-//! | `rate_limits`, `quotas` | `487f554d` | Each namespace's rate limits, quota and eviction policy |
-//! | `atomic` | `487f554d` | The names of the atomic namespaces. Their data includes the pages of large collections, under reserved keys. |
-//! | `pages`, in a data file's entry | `d008e961` | The part of its counts that consists of such pages |
-//! | `redis_databases` | `c86ba4db` | The namespaces of the first Redis databases. Without this field, database 0 is `default`. |
 
 use std::collections::{BTreeMap, BTreeSet};
 

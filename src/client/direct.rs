@@ -5,7 +5,8 @@
 //! same digest and confirm it, they are the result that a coordinator would have returned. In every other case, the client repeats the
 //! read through a coordinator, which merges the records and repairs the stale owner.
 //!
-//! The client measures both kinds of read, and uses direct reads only while they are faster.
+//! The client measures both kinds of read, and uses direct reads only while they are faster. They count more
+//! towards rate limits.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

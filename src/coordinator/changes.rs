@@ -26,6 +26,10 @@
 //! Unlike the journal, a scan cannot tell whether a record replaced an older record. A scan therefore reads each
 //! changed key from a majority of the owners at any level. It also repeats the changes that were made in the minute before
 //! the client's watermark.
+//!
+//! A watch that is more than 16 MiB of changes behind, or resumes after all owners have restarted, finds its changes by
+//! their timestamps. It can miss some if half of the clocks are wrong. The expiry of a key with siblings may be
+//! reported only when it is read.
 
 mod prefixes;
 

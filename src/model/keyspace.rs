@@ -6,6 +6,8 @@
 //! and on whether it has [key groups](crate::group). The keyspace records both, so the position of a stored key follows from
 //! that key alone.
 //!
+//! These rules keep the incarnations apart:
+//!
 //! - Replicas reject a keyspace that was dropped or that they do not know yet. Dropped data therefore needs no
 //!   tombstones, and an outdated coordinator gets no quorum from nodes that are up to date.
 //! - Outdated members can form a quorum among themselves, so a name is reused only after all members but one have

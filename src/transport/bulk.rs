@@ -10,7 +10,7 @@
 //! | Any other frame up to 64 KiB | Its own |
 //! | Larger frames, hints and anti-entropy messages | Its own, at the lowest priority |
 //!
-//! A stream of its own is cancelled when its caller stops waiting.
+//! A frame's own stream is cancelled when the caller stops waiting.
 
 use std::time::Duration;
 

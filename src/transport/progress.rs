@@ -4,7 +4,7 @@
 //! The reply counts as stalled after 250 ms and two round trips without data.
 //!
 //! A backup requests many pages at once, and their replies queue behind each other. It therefore waits for a page for
-//! as long as the peer sends any data at that rate, up to the 30 seconds of the backup's own request.
+//! as long as the peer sends at least 4 KiB per second, up to the 30 seconds of the backup's own request.
 
 use std::task::Waker;
 use std::time::Duration;

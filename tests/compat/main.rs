@@ -30,8 +30,8 @@
 //! release's messages, programs, flags, settings and outputs still work. They forbid no addition, and record no
 //! default.
 //!
-//! The archives hold the keys of throwaway certificate authorities. Their certificates and expiring values last until
-//! 2036.
+//! The archives hold the keys of throwaway certificate authorities. Their certificates and expiring values last
+//! until 2036.
 //!
 //! # Code for the previous release
 //!

@@ -27,7 +27,7 @@
 //! that is just too young in step 5 waits for the next round, which is why a tombstone outlasts
 //! `storage.reap_after_ms`.
 //!
-//! A record's time of death is the latest timestamp or expiry among its versions.
+//! A horizon is compared with the latest timestamp or expiry among a record's versions.
 
 use std::collections::BTreeSet;
 

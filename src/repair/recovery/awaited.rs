@@ -6,7 +6,7 @@
 //!
 //! A node that has lost the only copy of some partitions waits for the same command. It then lists itself as awaited.
 //!
-//! All ways in which the wait can end are:
+//! This table has all events that end the wait, including the exceptions:
 //!
 //! | Event | What can be lost |
 //! |---|---|

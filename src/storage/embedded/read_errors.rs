@@ -5,7 +5,7 @@
 //! corrupt once [`limits::STORE_READ_TRIES`] spaced attempts in a row have failed while the rest of its file was
 //! readable.
 //!
-//! That takes three minutes. An outage of the whole device destroys nothing, however long it lasts.
+//! Those attempts take three minutes. An outage of the whole device destroys nothing, however long it lasts.
 
 use std::collections::BTreeMap;
 use std::io;
