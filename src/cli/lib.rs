@@ -223,7 +223,7 @@ impl Cli {
     /// Returns a [`Failure`] with the message to print and the exit status.
     pub fn run(self) -> Result<(), Failure> {
         let json = self.json;
-        raise_open_file_limit();
+        raise_open_file_limit(dynamomini_common::limits::OPEN_FILES);
         let threads = BlockingThreads::new();
         let context =
             Context { env: Env::new(Arc::new(threads.clone())), output: Output::new(json), verbose: self.verbose };

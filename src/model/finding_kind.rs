@@ -28,6 +28,10 @@ pub enum Kind {
     MemoryLow,
     /// A Redis server may lose data.
     RedisLosesData,
+    /// A Redis listener rejects new connections, or soon will.
+    RedisConnections,
+    /// A node has failed to reload a file, or would not start with its current files.
+    FilesRejected,
     /// A certificate has expired or will expire soon.
     CertificateExpiry,
     /// A certificate revocation list was rejected or is overdue.
@@ -71,7 +75,7 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds, in reporting order.
-    pub const ALL: [Self; 33] = [
+    pub const ALL: [Self; 35] = [
         Self::SiteUnreachable,
         Self::NoQuorum,
         Self::MemberDown,
@@ -85,6 +89,8 @@ impl Kind {
         Self::RecordsLost,
         Self::MemoryLow,
         Self::RedisLosesData,
+        Self::RedisConnections,
+        Self::FilesRejected,
         Self::CertificateExpiry,
         Self::RevocationList,
         Self::ClockSkew,
@@ -123,6 +129,8 @@ impl Kind {
             Self::RecordsLost => "records_lost",
             Self::MemoryLow => "memory_low",
             Self::RedisLosesData => "redis_loses_data",
+            Self::RedisConnections => "redis_connections",
+            Self::FilesRejected => "files_rejected",
             Self::CertificateExpiry => "certificate_ends",
             Self::RevocationList => "revocation_list",
             Self::ClockSkew => "clock_wrong",

@@ -46,6 +46,7 @@ mod watch;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -80,7 +81,7 @@ use dynamomini_replica::trees::Trees;
 use dynamomini_replica::{Replica, ReplicaSettings, trees};
 use dynamomini_storage::{Engine, MemoryProbe, MemoryUsage, StoreError};
 use dynamomini_transport::link::LinkSettings;
-use dynamomini_transport::tls::TlsError;
+use dynamomini_transport::tls::{ServerCertificate, TlsError};
 use dynamomini_transport::{Endpoint, Identity, TlsMaterial};
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::gossip::MembersReport;
@@ -372,12 +373,15 @@ impl Node {
             headroom,
             process,
             disk: DiskWait::default(),
+            config_disk: DiskWait::default(),
+            is_draining: AtomicBool::new(false),
             slow_log: LogLimiter::new(limits::SLOW_LOGGED_PER_SECOND, Duration::from_secs(1)),
             redis_meters,
             redis_limitations: Arc::default(),
             client_lister: ClientLister::new(),
             redis_address: OnceLock::new(),
             redis_databases: OnceLock::new(),
+            redis_certificate: parking_lot::Mutex::new(None),
             sentinel_vote: parking_lot::Mutex::new(None),
             reports: ReportCache::default(),
             timeouts,
@@ -480,6 +484,11 @@ impl Node {
         Ok(announced.ok_or(RenewError::Busy)??)
     }
 
+    /// Sets the certificate that the Redis listener presents on new connections, instead of the node's.
+    pub fn set_redis_certificate(&self, certificate: ServerCertificate) {
+        *self.core.redis_certificate.lock() = Some(Arc::new(certificate));
+    }
+
     /// Returns this node's layout and its progress in any ownership change.
     pub fn layout(&self) -> LayoutReport {
         self.core.rebalancer.show()
@@ -497,6 +506,11 @@ impl Node {
     /// This process should then exit. If there is no such conflict, the future never completes.
     pub async fn lost_name_conflict(&self) {
         self.core.gossip.lost_name_conflict.cancelled().await;
+    }
+
+    /// Makes the node report that it is not ready, so that load balancers move away before it shuts down. It keeps serving.
+    pub fn start_draining(&self) {
+        self.core.is_draining.store(true, Ordering::Relaxed);
     }
 
     /// Shuts down gracefully. The node notifies the other members, stops accepting requests, and completes the requests

@@ -56,7 +56,7 @@ impl AccessControl {
         }
     }
 
-    /// Registers an unencrypted connection.
+    /// Registers an unencrypted connection on a loopback address.
     pub(super) fn open(self: &Arc<Self>, id: u64, address: SocketAddr) -> Access {
         let client = self.clients.insert(id);
         // Raise the signal to force an initial check. That check rejects the connection if this node is excluded from
@@ -71,6 +71,13 @@ impl AccessControl {
             verdict: Verdict::default(),
             login: None,
         }
+    }
+
+    /// Registers an unencrypted connection that may come from any host.
+    pub(super) fn open_plaintext(self: &Arc<Self>, id: u64, address: SocketAddr) -> Access {
+        let mut access = self.open(id, address);
+        access.transport = Transport::Plaintext;
+        access
     }
 
     /// Registers a TLS connection. `chain` is empty if the client has presented no certificate.
@@ -112,6 +119,8 @@ impl AccessControl {
 #[derive(Debug)]
 enum Transport {
     Loopback,
+    /// Unencrypted TCP on which only users with a password may log in.
+    Plaintext,
     /// TLS without a client certificate.
     Tls,
     Certificate {
@@ -151,6 +160,11 @@ impl Access {
         poll_fn(|context| self.client.signal.poll(context)).await;
     }
 
+    /// Checks whether a user may log in on this connection.
+    pub(super) fn admits(&self, login: &Login) -> bool {
+        login.has_password() || !matches!(self.transport, Transport::Plaintext)
+    }
+
     /// Sets or clears the user that the client has authenticated as.
     pub(super) fn set_login(&mut self, login: Option<Login>) {
         self.login = login;
@@ -161,6 +175,7 @@ impl Access {
         let identity = match (&self.control.users, &self.login, &self.transport) {
             (Some(users), Some(login), _) => users.identity_of(login),
             (_, _, Transport::Certificate { identity, .. }) => Some(identity.clone()),
+            (_, _, Transport::Plaintext) => None,
             (Some(users), ..) => users.anonymous(),
             (None, _, Transport::Tls) => None,
             (None, _, Transport::Loopback) => {

@@ -57,7 +57,7 @@ mod transaction;
 mod users;
 mod window;
 
-pub use listener::{RedisError, RespListener, StreamListener};
+pub use listener::{RedisError, RespListener, Security, StreamListener};
 pub use order::PipelineOrder;
 pub use script_state::{ScriptSettings, register_interpreter};
 pub use server::{Settings, TransactionMode};

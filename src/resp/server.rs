@@ -70,6 +70,10 @@ pub struct Settings {
     pub transactions: TransactionMode,
     /// The timeout of one command.
     pub timeout: Duration,
+    /// The maximum number of connections.
+    pub max_connections: usize,
+    /// The time after which an idle connection is closed, unless it is blocked or subscribed.
+    pub idle_timeout: Option<Duration>,
     /// The limits of the scripts that run on this node.
     pub scripts: ScriptSettings,
     /// The order of a connection's commands on different keys of an ordinary namespace. `None` selects
@@ -96,6 +100,8 @@ impl Default for Settings {
             users: None,
             transactions: TransactionMode::SingleKey,
             timeout: Duration::from_secs(5),
+            max_connections: limits::REDIS_CONNECTIONS_DEFAULT,
+            idle_timeout: None,
             scripts: ScriptSettings::default(),
             pipelines: None,
             splits_commands: false,
@@ -130,8 +136,6 @@ pub(super) struct Server {
     /// Held while the namespace of a database is being created.
     database_creation: Mutex<()>,
     pub(super) started: Instant,
-    /// The number of open connections.
-    pub(super) connections: Gauge,
     /// The clients whose blocking command is waiting.
     pub(super) blocked_clients: Gauge,
     /// The total number of accepted connections.
@@ -147,6 +151,7 @@ pub(super) struct Server {
     pub(super) subscriptions: Arc<Registry>,
     http_warnings: LogLimiter,
     handshake_warnings: LogLimiter,
+    rejection_warnings: LogLimiter,
     login_warnings: LogLimiter,
     disconnect_warnings: LogLimiter,
     /// Signals that the node closes a connection.
@@ -166,6 +171,7 @@ impl Server {
         let channels = EventChannels { databases: databases.clone(), prefixes: settings.prefixes.clone() };
         let subscriptions =
             Registry::new(local.redis_meters().clone(), local.headroom().clone(), settings.disconnects_at, channels);
+        local.redis_meters().connections_max.get_or_init(|| settings.max_connections);
         local.pubsub().set_subscribers(subscriptions.clone());
         let topology = Topology::new(&local, settings.address.as_deref(), port);
         let clients = Arc::new(ClientTable::default());
@@ -195,7 +201,6 @@ impl Server {
             scripts,
             port,
             started: Instant::now(),
-            connections: Gauge::default(),
             blocked_clients: Gauge::default(),
             accepted: AtomicU64::new(0),
             commands: AtomicU64::new(0),
@@ -204,6 +209,7 @@ impl Server {
             subscriptions,
             http_warnings: LogLimiter::new(1, HTTP_WARNING_INTERVAL),
             handshake_warnings: LogLimiter::new(1, CLIENT_WARNING_INTERVAL),
+            rejection_warnings: LogLimiter::new(1, CLIENT_WARNING_INTERVAL),
             login_warnings: LogLimiter::new(1, CLIENT_WARNING_INTERVAL),
             disconnect_warnings: LogLimiter::new(1, CLIENT_WARNING_INTERVAL),
             disconnecting: Notify::new(),
@@ -236,13 +242,22 @@ impl Server {
         }
     }
 
+    /// Counts and logs a connection that is rejected because the listener is full.
+    pub(super) fn record_rejected_connection(&self, address: SocketAddr) {
+        self.local.redis_meters().rejected_connections.increment();
+        if let Some(suppressed) = self.rejection_warnings.may_log() {
+            let limit = self.settings.max_connections;
+            tracing::warn!(%address, limit, suppressed, "rejecting a Redis connection: redis.max_connections is reached");
+        }
+    }
+
     /// Logs a failed TLS handshake.
     pub(super) fn warn_about_handshake(&self, address: SocketAddr, error: &std::io::Error) {
         if let Some(suppressed) = self.handshake_warnings.may_log() {
             tracing::warn!(
                 %address, %error, suppressed,
-                "the TLS handshake with a Redis client failed; the client must use TLS 1.2 or 1.3 and trust the cluster's \
-                 CA; if it does not support Ed25519, give the node and the CA ECDSA or RSA keys"
+                "the TLS handshake with a Redis client failed; the client must use TLS 1.2 or 1.3 and trust the CA of the \
+                 listener's certificate; if it does not support Ed25519, give the node and the CA ECDSA or RSA keys"
             );
         }
     }

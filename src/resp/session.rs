@@ -67,7 +67,7 @@ impl ClientSession {
             None if name == users::DEFAULT.as_bytes() && self.state.principal.is_some() => return Ok(()),
             None => None,
         };
-        let Some(login) = login else {
+        let Some(login) = login.filter(|login| self.access.admits(login)) else {
             self.server.record_failed_login(self.state.address, name);
             return Err(CommandError::from_static("WRONGPASS invalid username-password pair or user is disabled."));
         };

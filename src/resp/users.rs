@@ -42,6 +42,12 @@ pub(super) struct Login {
     password: Option<Vec<u8>>,
 }
 
+impl Login {
+    pub(super) fn has_password(&self) -> bool {
+        self.password.is_some()
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct User {
     /// The SHA-256 of the password, or `None` if no password is required.

@@ -80,6 +80,17 @@ async fn added_host_inherits_the_settings() {
 }
 
 #[tokio::test]
+async fn ipv4_listener_of_an_ipv6_host_gets_a_warning() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    succeeds(dir, "init [fd00::3]").await;
+    let check = "config check --skip-ports --config cluster/n1/node.toml --node-data-dir data";
+    assert!(!succeeds(dir, check).await.contains("IPv6"));
+    let printed = succeeds(dir, &format!("{check} --listen-gossip 0.0.0.0:7401")).await;
+    assert!(printed.contains("fd00::3 has only IPv6 addresses, but listen.gossip"), "{printed}");
+}
+
+#[tokio::test]
 async fn replacement_takes_the_place_of_the_lost_node() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();

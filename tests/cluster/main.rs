@@ -60,6 +60,7 @@ mod quotas;
 mod recovery;
 mod redis_clients;
 mod redis_defaults;
+mod redis_port;
 mod rejections;
 mod remedies;
 mod renewal;

@@ -89,7 +89,7 @@ install_for() {
         cluster)
             install_packages redis-server
             if [ "$suite" != everyday ]; then
-                install_packages iproute2 nftables python3
+                install_packages haproxy iproute2 nftables python3
                 install_promtool
                 install_valkey
             fi

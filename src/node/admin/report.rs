@@ -64,8 +64,9 @@ pub fn health(diagnosis: &Diagnosis) -> Value {
         })
     };
     json!({
-        "healthy": diagnosis.findings.is_empty(),
+        "healthy": diagnosis.is_healthy(),
         "findings": findings(&diagnosis.findings),
+        "merged": findings(&diagnosis.merged),
         "accepted": findings(&diagnosis.accepted),
         "availability": diagnosis.availability.iter().map(availability).collect::<Vec<_>>(),
     })

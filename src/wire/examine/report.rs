@@ -159,6 +159,14 @@ pub struct NodeDetails {
     pub certificates: Vec<CertificateExpiry>,
     /// The certificates that administrators and clients have recently used although their renewal was overdue.
     pub client_certificates: Vec<CertificateExpiry>,
+    /// The certificates in the Redis listener's own chain that are overdue for renewal.
+    pub redis_certificates: Vec<CertificateExpiry>,
+    /// The connections of the Redis listener, if the node has one.
+    pub redis_connections: Option<RedisConnections>,
+    /// The errors of the reloads after which the node has kept its earlier certificates or users.
+    pub rejected_reloads: Vec<String>,
+    /// The problems of the configuration and its files that would keep the node from starting again.
+    pub start_problems: Vec<String>,
     /// The reasons why the node's certificate revocation lists may be out of date.
     pub crl_problems: Vec<String>,
     /// The node's anti-entropy state.
@@ -626,6 +634,15 @@ pub struct OpenFiles {
     pub open: u64,
     /// The limit on open file descriptors.
     pub limit: u64,
+}
+
+/// The connections of a Redis listener.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RedisConnections {
+    pub open: u64,
+    pub limit: u64,
+    /// The number of connections that were rejected at the limit since the node started.
+    pub rejected: u64,
 }
 
 /// The expiry of a certificate.

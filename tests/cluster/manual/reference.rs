@@ -239,7 +239,10 @@ fn tables_of_script_and_load_limits() {
             ("Keys that wait for their turn on a node", count(dynamomini_node::limits::CLIENT_WORK_WAITING_MAX)),
             ("Total size of the client requests on a node", size(limits::WORK_BYTES_MAX)),
             ("QUIC connections per node", count(limits::CONNECTIONS_MAX)),
-            ("Redis connections per node", count(limits::REDIS_CONNECTIONS_MAX)),
+            (
+                "Redis connections per node, unless `redis.max_connections` is set",
+                count(limits::REDIS_CONNECTIONS_DEFAULT),
+            ),
             (
                 "Commands in flight per Redis connection; further ones wait",
                 count(dynamomini_commands::limits::REDIS_IN_FLIGHT_MAX),

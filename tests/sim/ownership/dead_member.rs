@@ -74,7 +74,8 @@ async fn waiting_tasks(cluster: &Cluster, admin: &Client) -> Vec<String> {
         }
         queries.push(query);
     }
-    let findings = doctor::diagnose(&view, &queries).findings.into_iter();
+    let diagnosis = doctor::diagnose(&view, &queries);
+    let findings = diagnosis.findings.into_iter().chain(diagnosis.merged);
     let waiting = findings.filter(|finding| finding.kind == Kind::TaskWaiting);
     waiting.map(|finding| format!("{}: {}", finding.summary, finding.evidence)).collect()
 }
