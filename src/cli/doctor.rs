@@ -46,20 +46,16 @@ fn object(reports: &[QueryResult], diagnosis: &Diagnosis) -> Value {
     object
 }
 
-fn text(reports: &[QueryResult], Diagnosis { findings, accepted, availability }: &Diagnosis) -> String {
-    let accepted: String = accepted.iter().map(|finding| format!("accepted risk: {}\n", finding.summary)).collect();
+fn text(reports: &[QueryResult], Diagnosis { findings, accepted, notes, availability }: &Diagnosis) -> String {
+    let mut remarks: String = accepted.iter().map(|finding| format!("accepted risk: {}\n", finding.summary)).collect();
+    remarks.extend(notes.iter().map(|note| format!("note: {note}\n")));
     if findings.is_empty() {
         let noun = if reports.len() == 1 { "node" } else { "nodes" };
-        return format!("no problems found ({} {noun} checked)\n{accepted}", reports.len());
+        return format!("no problems found ({} {noun} checked)\n{remarks}", reports.len());
     }
 
     let finding = |Finding { severity, summary, evidence, remedy, .. }: &Finding| {
         format!("{}: {summary}\n  evidence: {evidence}\n  remedy: {remedy}\n\n", severity.as_str().to_uppercase())
     };
-    findings
-        .iter()
-        .map(finding)
-        .chain([accepted])
-        .chain(availability.iter().map(|entry| format!("{entry}\n")))
-        .collect()
+    findings.iter().map(finding).chain([remarks]).chain(availability.iter().map(|entry| format!("{entry}\n"))).collect()
 }

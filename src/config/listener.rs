@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use dynamomini_model::types::Namespace;
+use dynamomini_placement::catalog::password::PasswordHash;
 
 use crate::merge::MergedSettings;
 use crate::settings::{databases, prefixes};
@@ -24,6 +25,8 @@ pub struct RedisListener {
     pub splits_transactions: bool,
     /// The file of users who may authenticate with a password.
     pub users: Option<PathBuf>,
+    /// The first password of the user `default`.
+    pub founding_password: Option<PasswordHash>,
     /// Whether connections use TLS. Always true unless the address is a loopback address.
     pub tls: bool,
     /// Whether a command on several keys is split by key instead of being rejected.
@@ -108,6 +111,7 @@ pub(super) fn build(merged: &mut MergedSettings) -> Option<RedisListener> {
         prefixes,
         splits_transactions,
         users,
+        founding_password: merged.parsed("redis.founding_password"),
         tls,
         splits_commands: merged.text("redis.multi_key") == Some("per-key"),
         pipelines,

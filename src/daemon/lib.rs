@@ -214,6 +214,7 @@ async fn start(
     let redis_tasks = env.child();
     match redis {
         Some((listener, settings)) => {
+            node.check_redis_routes(settings.routes());
             if let Err(error) = listener.serve(node.local(), settings, &redis_tasks) {
                 node.shutdown().await.context("failed to close the storage engine cleanly")?;
                 return Err(error.into());

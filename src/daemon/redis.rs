@@ -25,6 +25,7 @@ pub(super) fn bind(config: &NodeConfig) -> anyhow::Result<Option<(RespListener, 
         databases: config.redis_databases.clone(),
         prefixes: listener_config.prefixes.clone(),
         users: load_users(config)?,
+        founding_password: listener_config.founding_password.clone(),
         transactions: if listener_config.splits_transactions {
             TransactionMode::PerKey
         } else {

@@ -4,6 +4,7 @@
 //! and pass them to this crate, so both apply the same rules.
 
 mod availability;
+mod backups;
 mod certificates;
 mod clocks;
 mod cuts;
@@ -73,6 +74,8 @@ pub struct Diagnosis {
     pub findings: Vec<Finding>,
     /// The warnings that the operator has accepted as known risks. They are not among `findings`.
     pub accepted: Vec<Finding>,
+    /// Advice that does not count as a problem.
+    pub notes: Vec<String>,
     /// The state of the partitions, for each replication factor. If sites are cut off from each other, it is the state
     /// on the largest side.
     pub availability: Vec<Availability>,
@@ -140,7 +143,8 @@ pub fn diagnose(view: &ClusterView, queries: &[QueryResult]) -> Diagnosis {
         finding.severity == Severity::Warning && names.any(|name| name == finding.kind.as_str())
     };
     let (accepted, findings) = all.into_iter().partition(is_accepted);
-    Diagnosis { findings, accepted, availability }
+    let notes = Vec::from_iter(backups::note(queries));
+    Diagnosis { findings, accepted, notes, availability }
 }
 
 /// Returns the findings about nodes, worst first.
@@ -164,6 +168,8 @@ fn examine(queries: &[QueryResult]) -> Vec<Finding> {
     let explained: Vec<NodeName> = critical(&findings).flat_map(|finding| finding.nodes.iter().cloned()).collect();
     findings.extend(members::not_ready(queries, &explained));
     findings.extend(restores::find(queries));
+    findings.extend(backups::find(queries));
+    findings.extend(settings::route_conflicts(queries));
     findings.extend(quotas::find(queries));
     findings.extend(groups::find(queries));
     findings.extend(joins::find(queries));

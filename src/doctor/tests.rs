@@ -8,12 +8,13 @@ use dynamomini_model::types::{
 };
 use dynamomini_placement::cluster_info::{ClusterInfo, MemberInfo};
 use dynamomini_placement::layout::Layout;
+use dynamomini_placement::redis_routes::SettingConflict;
 use dynamomini_placement::view::ClusterView;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::examine::{
-    AlertKind, CertificateExpiry, ConnectFailure, DiskSpace, FailingJob, LargestGroup, LinkReport, NEVER_HEARD_MS,
-    NodeDetails, NodeReport, NotReady, NotReadyCause, OpenFiles, OutOfDateMember, PeerReport, QuotaUsage, RepairState,
-    SiblingWarning, StorageAlert,
+    AlertKind, BackupAge, CertificateExpiry, ConnectFailure, DiskSpace, FailingJob, LargestGroup, LinkReport,
+    NEVER_HEARD_MS, NodeDetails, NodeReport, NotReady, NotReadyCause, OpenFiles, OutOfDateMember, PeerReport,
+    QuotaUsage, RepairState, SiblingWarning, StorageAlert,
 };
 use dynamomini_wire::gc::GcReport;
 use dynamomini_wire::gossip::MemberState;
@@ -104,6 +105,36 @@ fn assert_finding(finding: &Finding, kind: Kind, severity: Severity, nodes: &[&s
     assert_eq!((finding.kind, finding.severity, &*about), (kind, severity, nodes), "{finding:#?}");
     let text = format!("{}\n{}\n{}", finding.summary, finding.evidence, finding.remedy);
     fragments.iter().for_each(|fragment| assert!(text.contains(fragment), "{fragment:?} is not in {text}"));
+}
+
+#[test]
+fn only_a_scheduled_backup_becomes_overdue() {
+    const DAY_MS: u64 = 86_400_000;
+    let age = |days, limit: Option<u64>| {
+        Some(BackupAge { age_ms: days * DAY_MS, overdue_after_ms: limit.map(|days| days * DAY_MS) })
+    };
+    for (last_backup, is_overdue, has_note) in [
+        (None, false, true),
+        (age(1, None), false, false),
+        (age(8, None), false, true),
+        (age(8, Some(9)), false, false),
+        (age(2, Some(1)), true, false),
+    ] {
+        let mut queries = ["n1", "n2"].map(healthy);
+        report(&mut queries[0]).details.last_backup = last_backup;
+        let kinds: Vec<Kind> = examine(&queries).iter().map(|finding| finding.kind).collect();
+        assert_eq!(kinds, Vec::from_iter(is_overdue.then_some(Kind::BackupOverdue)), "{last_backup:?}");
+        assert_eq!(crate::backups::note(&queries).is_some(), has_note, "{last_backup:?}");
+    }
+}
+
+#[test]
+fn differing_routes_name_the_setting() {
+    let conflict =
+        SettingConflict { name: "redis.prefixes".to_owned(), own: String::new(), cluster: "lock:=locks".to_owned() };
+    let finding = single_finding(|report| report.details.route_conflicts = vec![conflict]);
+    let fragments = ["redis.prefixes on n1 differs", "not set on n1, and \"lock:=locks\" for the cluster"];
+    assert_finding(&finding, Kind::SettingsDiffer, Severity::Critical, &["n1"], &fragments);
 }
 
 #[test]

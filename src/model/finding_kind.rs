@@ -45,6 +45,8 @@ pub enum Kind {
     MemberOutOfDate,
     /// An atomic namespace serves no clients, because its restore has not finished.
     RestoreUnfinished,
+    /// The last successful backup is older than its schedule allows.
+    BackupOverdue,
     /// A namespace rejects new data because of its quota, or soon will.
     QuotaFull,
     /// A key group makes its owners much fuller than the other nodes.
@@ -71,7 +73,7 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds, in reporting order.
-    pub const ALL: [Self; 33] = [
+    pub const ALL: [Self; 34] = [
         Self::SiteUnreachable,
         Self::NoQuorum,
         Self::MemberDown,
@@ -94,6 +96,7 @@ impl Kind {
         Self::TombstonesBlocked,
         Self::MemberOutOfDate,
         Self::RestoreUnfinished,
+        Self::BackupOverdue,
         Self::QuotaFull,
         Self::LargeGroup,
         Self::TaskWaiting,
@@ -132,6 +135,7 @@ impl Kind {
             Self::TombstonesBlocked => "tombstones_blocked",
             Self::MemberOutOfDate => "member_out_of_date",
             Self::RestoreUnfinished => "restore_unfinished",
+            Self::BackupOverdue => "backup_overdue",
             Self::QuotaFull => "quota_full",
             Self::LargeGroup => "large_group",
             Self::TaskWaiting => "task_waiting",

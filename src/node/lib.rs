@@ -34,6 +34,7 @@ mod rate_limit;
 mod readiness;
 mod redis_limitations;
 mod redis_meters;
+mod redis_routes;
 mod report_cache;
 mod request;
 mod rights;
@@ -69,6 +70,7 @@ use dynamomini_ownership::{JoinRole, Ownership, Rebalancer};
 use dynamomini_placement::catalog::Catalog;
 use dynamomini_placement::layout::Layout;
 pub use dynamomini_placement::redis_mapping::RedisMapping;
+pub use dynamomini_placement::redis_routes::RedisRoutes;
 use dynamomini_placement::view::{ClusterView, ViewError};
 pub use dynamomini_repair::recovery::{ClusterMapping, Founding};
 use dynamomini_repair::{Repairer, recovery};
@@ -378,6 +380,7 @@ impl Node {
             client_lister: ClientLister::new(),
             redis_address: OnceLock::new(),
             redis_databases: OnceLock::new(),
+            redis_routes: redis_routes::RouteCheck::default(),
             sentinel_vote: parking_lot::Mutex::new(None),
             reports: ReportCache::default(),
             timeouts,
@@ -418,6 +421,14 @@ impl Node {
     /// Records the setting `redis.databases`, which imports, exports and backups ask for. Only the first call has an effect.
     pub fn set_redis_databases(&self, namespaces: Vec<Namespace>) {
         self.core.redis_databases.get_or_init(|| namespaces);
+    }
+
+    /// Starts to compare the routes of this node's Redis listener with the cluster's. Call this before the listener serves
+    /// clients. Only the first call has an effect.
+    pub fn check_redis_routes(&self, routes: RedisRoutes) {
+        if self.core.redis_routes.own.set(routes.clone()).is_ok() {
+            self.core.env.job("catalog", redis_routes::run(self.core.clone(), routes));
+        }
     }
 
     /// Returns a read-only handle to the node, which stays usable during shutdown.

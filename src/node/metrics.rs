@@ -48,6 +48,7 @@ pub(crate) async fn read(core: &Arc<Core>) -> Vec<Family> {
     families.push(rate_limited(&core.rate_limiter));
     families.extend(jobs(&core.env));
     families.extend(layout(core));
+    families.push(last_backup(core));
     families.extend(tombstones(core));
     families.extend(quotas(core).into_iter().filter(|family| !family.samples.is_empty()));
     families.extend(site_lag(core));
@@ -107,6 +108,12 @@ async fn findings(core: &Arc<Core>) -> Family {
         let count = findings.iter().filter(|finding| finding.kind == kind).count();
         family.with([("finding", kind.as_str())], Value::Gauge(to_u64(count) as f64))
     })
+}
+
+fn last_backup(base: &NodeHandles) -> Family {
+    let help = "Start of the last successful backup of all namespaces, or 0 if there has been none.";
+    let started_s = base.views.catalog().last_backup.map_or(0, |backup| backup.started_ms / 1_000);
+    Family::gauge("dynamomini_last_backup_timestamp_seconds", help, started_s)
 }
 
 /// Returns the request counts and latencies. Every label combination is exported from the start, with a value of zero,

@@ -40,7 +40,7 @@ use crate::session::ClientSession;
 use crate::state::{ConnectionState, ReplyMode};
 use crate::transaction::{Action, Transaction};
 use crate::window::{Admission, CompletedReply, Window};
-use crate::{atomic, dispatch, eval, late, limitation, limits, pubsub, rate_limit};
+use crate::{atomic, dispatch, eval, late, limitation, limits, pubsub, rate_limit, routes};
 
 /// The number of commands that are parsed before the connection lets other tasks run.
 const COMMANDS_PER_TURN: usize = 1024;
@@ -133,7 +133,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
 
     let server = &connection.session.server;
     server.local.wait_until_current().await;
-    if timeout(server.settings.timeout, server.databases.wait_until_known()).await.is_err() {
+    if timeout(server.settings.timeout, server.wait_until_initialized()).await.is_err() {
         connection
             .close_with(CommandError::prefixed("LOADING", "the store is empty, and the node awaits the other members"));
     }
@@ -576,6 +576,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
         if !self.is_authenticated() && !command.has(Flag::NoAuth) {
             let error = self.transaction.reject(&args[0], CommandError::from_static("NOAUTH Authentication required."));
+            return self.queue_reply(Reply::Error(error));
+        }
+
+        if let Err(error) = routes::check(&self.session.server, self.session.state.database, command, &args) {
+            let error = self.transaction.reject(&args[0], error);
             return self.queue_reply(Reply::Error(error));
         }
 

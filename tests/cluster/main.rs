@@ -75,4 +75,5 @@ mod status_page;
 mod storage;
 mod tombstones;
 mod transfers;
+mod users;
 mod watch;

@@ -67,6 +67,7 @@ pub fn health(diagnosis: &Diagnosis) -> Value {
         "healthy": diagnosis.findings.is_empty(),
         "findings": findings(&diagnosis.findings),
         "accepted": findings(&diagnosis.accepted),
+        "notes": diagnosis.notes,
         "availability": diagnosis.availability.iter().map(availability).collect::<Vec<_>>(),
     })
 }

@@ -16,7 +16,8 @@ use dynamomini_storage::{LossCause, MemoryPressure, MemoryReport};
 use dynamomini_transport::trust::ExpiringPeer;
 use dynamomini_transport::{ChainLink, Identity, TlsMaterial};
 use dynamomini_wire::examine::{
-    AlertKind, CertificateExpiry, DiskSpace, FailingJob, NodeDetails, NodeLoad, OpenFiles, QuotaUsage, StorageAlert,
+    AlertKind, BackupAge, CertificateExpiry, DiskSpace, FailingJob, NodeDetails, NodeLoad, OpenFiles, QuotaUsage,
+    StorageAlert,
 };
 use dynamomini_wire::relay::SiteLag;
 use tokio::time::{Instant, timeout};
@@ -51,6 +52,11 @@ pub(super) async fn details(core: &Core) -> NodeDetails {
         disk,
         files: core.process.host.usage().map(|usage| OpenFiles { open: usage.open_files, limit: usage.open_files_max }),
         settings: settings(core),
+        route_conflicts: core.redis_routes.conflict().map(|conflict| conflict.settings()).unwrap_or_default(),
+        last_backup: view.catalog().last_backup.map(|backup| BackupAge {
+            age_ms: core.env.wall_ms().saturating_sub(backup.started_ms),
+            overdue_after_ms: backup.overdue_after_ms,
+        }),
         certificates: certificates(&core.peers.endpoint().chain(), core.env.host_ms()),
         repair: sync::repair_state(&core.repairer),
         siblings: core.meters.sibling_peak.read(),

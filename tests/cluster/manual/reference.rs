@@ -178,6 +178,11 @@ fn limit_tables() {
             ("Node name", size(limits::NODE_NAME_MAX)),
             ("Namespace name", size(limits::NAMESPACE_NAME_MAX)),
             ("Grants of a client", count(dynamomini_transport::limits::GRANTS_MAX)),
+            ("Redis users, each about 130 bytes", size(dynamomini_placement::limits::USERS_BYTES_MAX)),
+            (
+                "Removed users that stay disabled in `redis.users`",
+                count(dynamomini_placement::limits::REMOVED_USERS_MAX),
+            ),
             ("Revoked keys", count(dynamomini_placement::limits::REVOCATIONS_MAX)),
             ("File of CRLs", size(dynamomini_transport::limits::CRL_BYTES_MAX)),
         ],
