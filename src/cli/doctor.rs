@@ -52,13 +52,14 @@ fn text(reports: &[QueryResult], diagnosis: &Diagnosis) -> String {
         format!("{}: {summary}\n  evidence: {evidence}\n  remedy: {remedy}\n\n", severity.as_str().to_uppercase())
     };
     let findings: String = diagnosis.findings.iter().map(finding).collect();
-    let accepted: String =
+    let mut remarks: String =
         diagnosis.accepted.iter().map(|finding| format!("accepted risk: {}\n", finding.summary)).collect();
+    remarks.extend(diagnosis.notes.iter().map(|note| format!("note: {note}\n")));
     if diagnosis.is_healthy() {
         let noun = if reports.len() == 1 { "node" } else { "nodes" };
-        return format!("{findings}no problems found ({} {noun} checked)\n{accepted}", reports.len());
+        return format!("{findings}no problems found ({} {noun} checked)\n{remarks}", reports.len());
     }
 
     let availability: String = diagnosis.availability.iter().map(|entry| format!("{entry}\n")).collect();
-    format!("{findings}{accepted}{availability}")
+    format!("{findings}{remarks}{availability}")
 }

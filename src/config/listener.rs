@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use dynamomini_model::types::Namespace;
+use dynamomini_placement::catalog::password::PasswordHash;
 
 use crate::merge::MergedSettings;
 use crate::settings::{databases, prefixes};
@@ -28,6 +29,8 @@ pub struct RedisListener {
     pub splits_transactions: bool,
     /// The file of users who may authenticate with a password.
     pub users: Option<PathBuf>,
+    /// The first password of the user `default`.
+    pub founding_password: Option<PasswordHash>,
     /// Whether connections use TLS.
     pub tls: bool,
     /// The listener's own certificate. Without it, TLS uses the node's.
@@ -142,6 +145,7 @@ pub(super) fn build(merged: &mut MergedSettings) -> Option<RedisListener> {
         prefixes,
         splits_transactions,
         users,
+        founding_password: merged.parsed("redis.founding_password"),
         tls,
         certificate,
         plaintext,

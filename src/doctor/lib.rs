@@ -4,6 +4,7 @@
 //! and pass them to this crate, so both apply the same rules.
 
 mod availability;
+mod backups;
 mod certificates;
 mod clocks;
 mod cuts;
@@ -80,6 +81,8 @@ pub struct Diagnosis {
     pub merged: Vec<Finding>,
     /// The warnings that the operator has accepted as known risks. They are not among `findings`.
     pub accepted: Vec<Finding>,
+    /// Advice that does not count as a problem.
+    pub notes: Vec<String>,
     /// The state of the partitions, for each replication factor. If sites are cut off from each other, it is the state
     /// on the largest side.
     pub availability: Vec<Availability>,
@@ -151,7 +154,8 @@ pub fn diagnose(view: &ClusterView, queries: &[QueryResult]) -> Diagnosis {
     };
     let (accepted, mut findings) = all.into_iter().partition(is_accepted);
     let merged = merge::merge(&mut findings);
-    Diagnosis { findings, merged, accepted, availability }
+    let notes = Vec::from_iter(backups::note(queries));
+    Diagnosis { findings, merged, accepted, notes, availability }
 }
 
 /// Returns the findings about nodes, worst first.
@@ -178,6 +182,8 @@ fn examine(queries: &[QueryResult]) -> Vec<Finding> {
     findings.extend(redis_clients::full_listeners(queries));
     findings.extend(files::find(queries));
     findings.extend(restores::find(queries));
+    findings.extend(backups::find(queries));
+    findings.extend(settings::route_conflicts(queries));
     findings.extend(quotas::find(queries));
     findings.extend(groups::find(queries));
     findings.extend(joins::find(queries));

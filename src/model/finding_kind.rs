@@ -49,6 +49,8 @@ pub enum Kind {
     MemberOutOfDate,
     /// An atomic namespace serves no clients, because its restore has not finished.
     RestoreUnfinished,
+    /// The last successful backup is older than its schedule allows.
+    BackupOverdue,
     /// A namespace rejects new data because of its quota, or soon will.
     QuotaFull,
     /// A key group makes its owners much fuller than the other nodes.
@@ -75,7 +77,7 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds, in reporting order.
-    pub const ALL: [Self; 35] = [
+    pub const ALL: [Self; 36] = [
         Self::SiteUnreachable,
         Self::NoQuorum,
         Self::MemberDown,
@@ -100,6 +102,7 @@ impl Kind {
         Self::TombstonesBlocked,
         Self::MemberOutOfDate,
         Self::RestoreUnfinished,
+        Self::BackupOverdue,
         Self::QuotaFull,
         Self::LargeGroup,
         Self::TaskWaiting,
@@ -140,6 +143,7 @@ impl Kind {
             Self::TombstonesBlocked => "tombstones_blocked",
             Self::MemberOutOfDate => "member_out_of_date",
             Self::RestoreUnfinished => "restore_unfinished",
+            Self::BackupOverdue => "backup_overdue",
             Self::QuotaFull => "quota_full",
             Self::LargeGroup => "large_group",
             Self::TaskWaiting => "task_waiting",

@@ -47,6 +47,7 @@ mod faults;
 mod init;
 mod limits;
 mod linearizable;
+mod load_balancer;
 mod manual;
 mod membership;
 #[cfg(target_os = "linux")]
@@ -76,4 +77,5 @@ mod status_page;
 mod storage;
 mod tombstones;
 mod transfers;
+mod users;
 mod watch;

@@ -68,6 +68,7 @@ pub fn health(diagnosis: &Diagnosis) -> Value {
         "findings": findings(&diagnosis.findings),
         "merged": findings(&diagnosis.merged),
         "accepted": findings(&diagnosis.accepted),
+        "notes": diagnosis.notes,
         "availability": diagnosis.availability.iter().map(availability).collect::<Vec<_>>(),
     })
 }
