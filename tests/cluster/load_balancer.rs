@@ -45,6 +45,11 @@ fn ip(host: u8) -> String {
     format!("127.{}.{low}.{host}", high | 0x80)
 }
 
+/// Replaces the names of the hosts with their addresses.
+fn resolve_names(text: &str) -> String {
+    (1..=4).fold(text.to_owned(), |text, host| text.replace(&format!("db{host}.example.org"), &ip(host)))
+}
+
 impl Hosts {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
@@ -62,6 +67,16 @@ impl Hosts {
         let result = output(self.program(line)).await;
         assert!(result.status.success(), "{line}: {}", stderr(&result));
         String::from_utf8(result.stdout).unwrap().trim_end().to_owned()
+    }
+
+    /// Writes the files of new hosts. `init` accepts no loopback addresses, so they replace the names afterwards.
+    async fn init(&self, hosts: &[u8]) {
+        let names: Vec<String> = hosts.iter().map(|host| format!("db{host}.example.org")).collect();
+        self.cli(&format!("init {}", names.join(" "))).await;
+        for file in hosts.iter().map(|host| format!("n{host}/node.toml")).chain(["client.toml".to_owned()]) {
+            let path = self.dir.path().join("cluster").join(file);
+            fs::write(&path, resolve_names(&fs::read_to_string(&path).unwrap())).unwrap();
+        }
     }
 
     fn spawn(&self, host: u8, mut command: Command) {
@@ -84,11 +99,8 @@ impl Hosts {
     fn start_balancer(&self) {
         let (_, rest) = MANUAL.split_once("```haproxy\n").unwrap();
         let (documented, _) = rest.split_once("```").unwrap();
-        let mut config = format!("{documented}    server n4 db4.example.org:6379\n");
-        config = config.replace("bind :", &format!("bind {}:", ip(BALANCER)));
-        for host in 1..=4 {
-            config = config.replace(&format!("db{host}.example.org"), &ip(host));
-        }
+        let config = resolve_names(&format!("{documented}    server n4 db4.example.org:6379\n"));
+        let config = config.replace("bind :", &format!("bind {}:", ip(BALANCER)));
         let path = self.dir.path().join("haproxy.cfg");
         fs::write(&path, config).unwrap();
         self.spawn(BALANCER, command("haproxy", &["-db", "-f", path.to_str().unwrap()]));
@@ -194,7 +206,7 @@ async fn operate(hosts: &Hosts, application: &Application, old: &str) {
     hosts.cli("user retire default").await;
     assert!(call(&mut leaked, "GET counter0").await.ok().is_none_or(|reply| reply.is_error_with("NOAUTH")));
 
-    hosts.cli(&format!("init {}", ip(4))).await;
+    hosts.init(&[4]).await;
     hosts.start_node(4);
     eventually("the new node owns its data", async || {
         let layout = hosts.cli("cluster show").await;
@@ -220,7 +232,7 @@ async fn password_change_new_host_and_restarts_fail_no_command() {
         return report_skip("haproxy is not installed");
     }
     let hosts = Hosts::new();
-    hosts.cli(&format!("init {} {} {}", ip(1), ip(2), ip(3))).await;
+    hosts.init(&[1, 2, 3]).await;
     let old = fs::read_to_string(hosts.dir.path().join("cluster/redis.password")).unwrap().trim_end().to_owned();
     (1..=3).for_each(|host| hosts.start_node(host));
     for host in 1..=3 {
