@@ -27,8 +27,8 @@ use crate::pubsub::Relay;
 use crate::rate_limit::RateLimiter;
 use crate::redis_limitations::RedisLimitations;
 use crate::redis_meters::RedisMeters;
-use crate::redis_routes::RouteCheck;
 use crate::report_cache::ReportCache;
+use crate::route_check::RouteCheck;
 use crate::timeouts::Timeouts;
 use crate::watch::Watchers;
 
@@ -47,7 +47,7 @@ pub(crate) struct Core {
     pub(crate) conflict_changes: ConflictChanges,
     /// The namespaces in the setting `redis.databases`.
     pub(crate) redis_databases: OnceLock<Vec<Namespace>>,
-    pub(crate) redis_routes: RouteCheck,
+    pub(crate) route_check: RouteCheck,
     pub(crate) timeouts: Timeouts,
     /// Holds client requests after startup and after a pause, until the node has caught up with its peers.
     pub(crate) client_gate: ClientGate,

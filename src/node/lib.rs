@@ -34,10 +34,11 @@ mod rate_limit;
 mod readiness;
 mod redis_limitations;
 mod redis_meters;
-mod redis_routes;
 mod report_cache;
 mod request;
 mod rights;
+mod route_check;
+mod route_job;
 mod serve;
 mod status;
 mod tasks;
@@ -380,7 +381,7 @@ impl Node {
             client_lister: ClientLister::new(),
             redis_address: OnceLock::new(),
             redis_databases: OnceLock::new(),
-            redis_routes: redis_routes::RouteCheck::default(),
+            route_check: route_check::RouteCheck::default(),
             sentinel_vote: parking_lot::Mutex::new(None),
             reports: ReportCache::default(),
             timeouts,
@@ -426,8 +427,8 @@ impl Node {
     /// Starts to compare the routes of this node's Redis listener with the cluster's. Call this before the listener serves
     /// clients. Only the first call has an effect.
     pub fn check_redis_routes(&self, routes: RedisRoutes) {
-        if self.core.redis_routes.own.set(routes.clone()).is_ok() {
-            self.core.env.job("catalog", redis_routes::run(self.core.clone(), routes));
+        if self.core.route_check.own.set(routes.clone()).is_ok() {
+            self.core.env.job("catalog", route_job::run(self.core.clone(), routes));
         }
     }
 

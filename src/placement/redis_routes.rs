@@ -6,7 +6,6 @@
 use dynamomini_model::types::Namespace;
 use serde::{Deserialize, Serialize};
 
-use crate::redis_databases::RedisDatabases;
 use crate::redis_mapping::RedisMapping;
 
 /// The name of the setting for [`RedisRoutes::databases`].
@@ -27,9 +26,8 @@ impl RedisRoutes {
     /// Returns a form in which settings with the same effect are equal.
     #[must_use]
     pub fn normalized(&self, mapping: RedisMapping) -> Self {
-        let defaults = RedisDatabases { configured: Vec::new(), mapping };
         let mut databases = self.databases.clone();
-        while databases.last().is_some_and(|last| *last == defaults.namespace(databases.len() as u64 - 1)) {
+        while databases.last().is_some_and(|last| *last == mapping.database(&[], databases.len() as u64 - 1)) {
             databases.pop();
         }
 
@@ -89,10 +87,7 @@ pub struct RouteConflict {
 impl RouteConflict {
     /// Checks whether the node and the cluster have different namespaces for a database.
     pub fn affects_database(&self, number: u64) -> bool {
-        let namespace = |routes: &RedisRoutes| {
-            RedisDatabases { configured: routes.databases.clone(), mapping: self.mapping }.namespace(number)
-        };
-        namespace(&self.own) != namespace(&self.cluster)
+        self.mapping.database(&self.own.databases, number) != self.mapping.database(&self.cluster.databases, number)
     }
 
     /// Checks whether the node and the cluster have different namespaces for some database.

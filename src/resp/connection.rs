@@ -139,6 +139,8 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
     }
     // A release during that wait does not count, because the client has had no chance to ask for the master.
     connection.session.access.take_release();
+    // The node may have learned of users in the meantime.
+    connection.session.update_principal();
     let result = connection.run().await;
     connection.is_muted = true;
     connection.session.subscriber = None;

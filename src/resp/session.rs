@@ -73,8 +73,13 @@ impl ClientSession {
             return Err(CommandError::from_static("WRONGPASS invalid username-password pair or user is disabled."));
         };
         self.access.set_login(Some(login));
-        self.state_mut().principal = self.access.principal();
+        self.update_principal();
         Ok(())
+    }
+
+    /// Derives the principal from the connection's credentials and the current users.
+    pub(super) fn update_principal(&mut self) {
+        self.state_mut().principal = self.access.principal();
     }
 
     /// Checks the client's access again and applies any changed grants. Fails if the client has lost its access, in

@@ -45,6 +45,7 @@ fn added_node_without_the_prefix_rejects_its_keys() {
 
         cluster.start_joining(4).await;
         listen(&cluster, 4, settings());
+        eventually("n4 admits clients", async || !call(&cluster, 4, &["PING"]).await.is_error()).await;
         for commands in
             [&["SET lock:a two NX"][..], &["MGET other lock:a"], &["WATCH lock:a"], &["EVAL return 1 lock:a"]]
         {

@@ -52,7 +52,7 @@ pub(super) async fn details(core: &Core) -> NodeDetails {
         disk,
         files: core.process.host.usage().map(|usage| OpenFiles { open: usage.open_files, limit: usage.open_files_max }),
         settings: settings(core),
-        route_conflicts: core.redis_routes.conflict().map(|conflict| conflict.settings()).unwrap_or_default(),
+        route_conflicts: core.route_check.conflict().map(|conflict| conflict.settings()).unwrap_or_default(),
         last_backup: view.catalog().last_backup.map(|backup| BackupAge {
             age_ms: core.env.wall_ms().saturating_sub(backup.started_ms),
             overdue_after_ms: backup.overdue_after_ms,

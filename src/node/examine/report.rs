@@ -71,7 +71,7 @@ pub(crate) async fn report(core: &Core, scope: ReportScope) -> NodeReport {
 
 fn readiness_report(core: &Core) -> NodeReport {
     let sentinel_master = *core.sentinel_vote.lock();
-    let redis_routes = core.redis_routes.own.get().cloned();
+    let redis_routes = core.route_check.own.get().cloned();
     NodeReport {
         not_ready: readiness::not_ready(core),
         sentinel_master,

@@ -23,12 +23,12 @@ impl LocalClient {
 
     /// Waits until this node's mapping of Redis keys has been compared with the cluster's.
     pub async fn wait_for_route_check(&self) {
-        self.core().redis_routes.wait_for_first_result().await;
+        self.core().route_check.wait_for_first_result().await;
     }
 
     /// Returns the difference between this node's mapping of Redis keys and the cluster's, if there is one.
     pub fn route_conflict(&self) -> Option<Arc<RouteConflict>> {
-        self.core().redis_routes.conflict()
+        self.core().route_check.conflict()
     }
 
     /// Waits until this node's catalog satisfies a condition.

@@ -1,10 +1,9 @@
-//! Compares this node's [routes of Redis keys](dynamomini_placement::redis_routes) with the cluster's.
+//! Keeps the [comparison of Redis routes](crate::route_check) current.
 //!
 //! Routes change only with a restart, so each node asks the others when it starts. It asks again only while a member has
 //! not responded, or while its routes differ from those in the catalog.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use dynamomini_common::env::{Backoff, pause, track, wait_idle};
@@ -12,13 +11,11 @@ use dynamomini_membership::members::peers::CallOptions;
 use dynamomini_model::types::NodeId;
 use dynamomini_placement::catalog::CatalogChange;
 use dynamomini_placement::redis_mapping::RedisMapping;
-use dynamomini_placement::redis_routes::{self, RedisRoutes, RouteConflict};
+use dynamomini_placement::redis_routes::{self, RedisRoutes};
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::examine::{ExamineReply, ExamineRequest, NodeReport, ReportScope, v5};
 use dynamomini_wire::rpc::{Reply, Request};
 use futures_util::future::{BoxFuture, join_all};
-use parking_lot::Mutex;
-use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
 use crate::core::Core;
@@ -31,56 +28,7 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 const SURVEY_BACKOFF_MIN: Duration = Duration::from_millis(200);
 const SURVEY_BACKOFF_MAX: Duration = Duration::from_secs(30);
 
-/// This node's routes, and the result of comparing them with the cluster's.
-#[derive(Debug, Default)]
-pub(crate) struct RouteCheck {
-    /// The configured routes, if the node has a Redis listener.
-    pub(crate) own: OnceLock<RedisRoutes>,
-    first_result: SetOnce<()>,
-    /// Whether `conflict` is set. Every Redis command reads this flag.
-    has_conflict: AtomicBool,
-    conflict: Mutex<Option<Arc<RouteConflict>>>,
-}
-
-impl RouteCheck {
-    /// Waits until the routes have been compared once, or have no need to be.
-    pub(crate) async fn wait_for_first_result(&self) {
-        if self.own.get().is_some() {
-            self.first_result.wait().await;
-        }
-    }
-
-    /// Returns the difference between this node's routes and the cluster's.
-    pub(crate) fn conflict(&self) -> Option<Arc<RouteConflict>> {
-        if self.has_conflict.load(Ordering::Acquire) { self.conflict.lock().clone() } else { None }
-    }
-
-    fn compare(&self, own: &RedisRoutes, cluster: Option<&RedisRoutes>, mapping: RedisMapping) {
-        let differing = cluster.filter(|cluster| *cluster != own);
-        let conflict =
-            differing.map(|cluster| Arc::new(RouteConflict { own: own.clone(), cluster: cluster.clone(), mapping }));
-        let previous = std::mem::replace(&mut *self.conflict.lock(), conflict.clone());
-        self.has_conflict.store(conflict.is_some(), Ordering::Release);
-        self.first_result.set(()).ok();
-
-        if conflict == previous {
-            return;
-        }
-        let Some(conflict) = conflict else {
-            return tracing::info!("this node maps Redis keys like the cluster again");
-        };
-        for setting in conflict.settings() {
-            tracing::error!(
-                setting = setting.name,
-                own = setting.own,
-                cluster = setting.cluster,
-                "a setting differs from the cluster's; rejecting the Redis keys that it affects until all nodes agree"
-            );
-        }
-    }
-}
-
-/// Keeps the comparison current, and records the cluster's routes in the catalog when that is needed.
+/// Compares the routes after each change of the catalog, and records the cluster's routes in the catalog when that is needed.
 pub(crate) fn run(core: Arc<Core>, configured: RedisRoutes) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         wait_idle(core.repairer.redis_mapping().wait()).await;
@@ -94,7 +42,7 @@ pub(crate) fn run(core: Arc<Core>, configured: RedisRoutes) -> BoxFuture<'static
             let own = configured.normalized(mapping);
             let recorded = catalog.redis_routes.as_ref();
             if recorded.is_some() {
-                core.redis_routes.compare(&own, recorded, mapping);
+                core.route_check.compare(&own, recorded, mapping);
             }
 
             let mut is_settled = recorded.map_or(has_heard_from_all, |recorded| *recorded == own);
@@ -102,7 +50,7 @@ pub(crate) fn run(core: Arc<Core>, configured: RedisRoutes) -> BoxFuture<'static
                 let (reported, is_complete) = survey(&core, &own, mapping).await;
                 let chosen = redis_routes::choose(recorded, &reported, is_complete);
                 // Recorded routes apply until the catalog has changed.
-                core.redis_routes.compare(&own, recorded.or(chosen), mapping);
+                core.route_check.compare(&own, recorded.or(chosen), mapping);
                 match chosen {
                     Some(chosen) if Some(chosen) != recorded => {
                         track("record the mapping of Redis keys", "", &record(&core, chosen).await);
