@@ -246,7 +246,7 @@ fn new_disk_serves_the_partitions_without_the_dead_member() {
             tasks.iter().any(|task| {
                 task.contains("waiting for n5")
                     && task.contains("n2 catches up")
-                    && task.contains("n2 recovers its consensus")
+                    && task.contains("n2 completes its recovery")
                     && task.contains("extra round trips")
             })
         };
