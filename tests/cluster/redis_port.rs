@@ -1,11 +1,10 @@
 //! The settings of the Redis listener, its drain at shutdown, and the health reports about it and about a node's files.
 
-use std::fs;
-use std::io;
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::{fs, io};
 
 use rustix::process::Signal;
 use rustls::pki_types::CertificateDer;
