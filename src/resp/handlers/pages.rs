@@ -12,6 +12,9 @@ use tokio::time::Instant;
 use crate::budget::Reservation;
 use crate::scope::CommandScope;
 
+/// The number of keys that a page requests beyond those that are wanted, which makes a further request less likely.
+const READ_AHEAD: usize = 4;
+
 /// The number of keys below which a sample is too small to be cut short by a slow scan.
 pub(super) const SAMPLE_MIN: usize = 1_000;
 /// The number of request timeouts after which even a small sample is cut short.
@@ -142,7 +145,7 @@ impl<'a> Pages<'a> {
         loop {
             found.charge()?;
             // A page usually continues to the end of the bucket in which it reaches its limit.
-            let limit = min_keys.saturating_sub(found.keys.len()).clamp(1, limits::SCAN_PAGE_MAX);
+            let limit = min_keys.saturating_sub(found.keys.len()).saturating_add(READ_AHEAD).min(limits::SCAN_PAGE_MAX);
             let Some(page) = self.next(limit).await? else { break };
             let is_short = page.len() < limit;
             let is_overdue = self.is_overdue(found.keys.len() + page.len());
