@@ -368,8 +368,8 @@ fn listing_does_not_copy_dead_keys() {
         let cluster = start(simulation, Kind::Ordinary).await;
         let mut redis = cluster.listeners.connection(1);
         run_all(&mut redis, std::iter::once("SET live v".to_owned())).await;
-        // A partition without any record is not read at all, so all of them need some from the start.
-        run_all(&mut redis, (0..DEAD_KEYS / 2).map(|key| format!("SET early{key} v PX 500"))).await;
+        // A partition without live keys is not read at all, so all of them need some from the start.
+        run_all(&mut redis, (0..DEAD_KEYS / 2).map(|key| format!("SET early{key} v"))).await;
         sleep(Duration::from_secs(10)).await;
         let before = allocations(&cluster, &mut redis, "KEYS *").await;
         run_all(&mut redis, (0..DEAD_KEYS).map(|key| format!("SET {key} v PX 500"))).await;

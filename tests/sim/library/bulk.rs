@@ -157,7 +157,7 @@ fn batch_fails_over_when_only_its_node_stalls() {
 #[test]
 fn only_one_replica_reads_an_uncached_value() {
     const VALUE_BYTES: usize = 50_000;
-    let setup = Setup { log_file_bytes: Some(8 << 20), ..on_disks() };
+    let setup = Setup { log_file_bytes: Some(8 << 20), cache_bytes: 0, ..on_disks() };
     with_cluster(setup, async |cluster| {
         let client = cluster.pinned(1, 1).await;
         client.set("key", vec![7; VALUE_BYTES]).await.unwrap();
