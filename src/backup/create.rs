@@ -108,7 +108,6 @@ async fn run_backup(
     rate_limits.retain(|name, _| namespaces.contains(name));
     quotas.retain(|name, quota| namespaces.contains(name) && *quota != Quota::default());
     let omitted = if scope == Scope::All { configured_elsewhere } else { BTreeSet::new() };
-    let users = client.catalog().await.context("failed to read the users")?.users.active.clone();
     let begun_ms = env.wall_ms();
     let metadata = BackupMetadata {
         atomic: namespaces.iter().filter(|name| view.is_atomic(name)).cloned().collect(),
@@ -123,7 +122,6 @@ async fn run_backup(
         quotas,
         keyspaces,
         redis_databases,
-        users,
     };
 
     let mut interrupt = pin!(interrupt);
@@ -159,7 +157,7 @@ async fn run_backup(
 }
 
 /// Creates the backup directory if necessary, and keeps other processes from writing to it.
-pub(super) fn lock(dir: &Path) -> anyhow::Result<Lock> {
+fn lock(dir: &Path) -> anyhow::Result<Lock> {
     let name = dir.display();
     if is_single_backup(dir) {
         bail!("{name} is a single backup; give the directory that contains it");

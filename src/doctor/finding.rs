@@ -10,8 +10,6 @@ pub enum Severity {
     Critical,
     /// The cluster works but needs attention.
     Warning,
-    /// The cluster is healthy, but the operator may want to know.
-    Note,
 }
 
 impl Severity {
@@ -20,7 +18,6 @@ impl Severity {
         match self {
             Self::Critical => "critical",
             Self::Warning => "warning",
-            Self::Note => "note",
         }
     }
 }

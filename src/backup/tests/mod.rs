@@ -22,6 +22,5 @@ pub(super) fn metadata() -> BackupMetadata {
         quotas: [].into(),
         keyspaces: [].into(),
         redis_databases: Vec::new(),
-        users: [].into(),
     }
 }

@@ -64,11 +64,9 @@ pub fn health(diagnosis: &Diagnosis) -> Value {
         })
     };
     json!({
-        "healthy": diagnosis.is_healthy(),
+        "healthy": diagnosis.findings.is_empty(),
         "findings": findings(&diagnosis.findings),
-        "merged": findings(&diagnosis.merged),
         "accepted": findings(&diagnosis.accepted),
-        "notes": diagnosis.notes,
         "availability": diagnosis.availability.iter().map(availability).collect::<Vec<_>>(),
     })
 }

@@ -8,7 +8,6 @@ mod conditional_writes;
 mod counters;
 mod events;
 mod expiry;
-mod idle_timeout;
 mod lazy_client;
 mod leases;
 mod listing;
