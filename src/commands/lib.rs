@@ -25,7 +25,8 @@
 //! update("getdel", 2, strings::getdel),
 //! ```
 //!
-//! It then works alone, in `MULTI` and in scripts, in both kinds of namespace, with grants, limits and metrics.
+//! The command then works on its own, in `MULTI` and in scripts, in both kinds of namespace. Grants, limits and metrics
+//! apply to it.
 //!
 //! | Row | The function | Example |
 //! |---|---|---|
