@@ -4,6 +4,7 @@
 //! 2. Halfway through the hedging delay, the driver records how many packets it has received from the node.
 //! 3. At the end of the delay, another node is tried in parallel: as a *failover* if the first node has sent nothing
 //!    since step 2, or as a *hedge* if it is alive but slower than usual. Budgets limit how often both happen.
+//!    A batch of writes fails over only if its node ignores a ping that another node responds to.
 //!    Neither happens while a large reply is arriving. If two such replies arrive, the one that is behind is cancelled.
 //! 4. After a retryable error or a lost connection, the next node is tried. Once all nodes have been tried, a new round
 //!    starts after a backoff.
@@ -286,6 +287,8 @@ struct OperationDriver<'a> {
     attempt_number: Option<u8>,
     /// The time that the latest attempt gets at least, before another one supersedes it.
     attempt_time_min: Duration,
+    /// Whether all nodes were silent at the last check of a batch of writes.
+    were_all_silent: bool,
 }
 
 /// The attempts that have ended in one round. A round is one pass through all nodes that may serve the request.
@@ -322,6 +325,7 @@ impl<'a> OperationDriver<'a> {
             round_counts: RoundCounts::default(),
             attempt_number: shape.exclusive.then_some(0),
             attempt_time_min: Duration::ZERO,
+            were_all_silent: false,
         }
     }
 
@@ -684,6 +688,9 @@ impl<'a> OperationDriver<'a> {
 
         if let Timer::Sample(remaining) = self.next_timer {
             self.race.sample_packets(now_us);
+            if self.shape.is_write_batch() {
+                self.ping_nodes();
+            }
             self.wake_at = (now + remaining).min(self.call.deadline);
             self.next_timer = Timer::Hedge;
             return Ok(());
@@ -699,6 +706,10 @@ impl<'a> OperationDriver<'a> {
         if self.next_timer == Timer::Hedge
             && (self.postpone_if_early(now, now_us) || !silent && !self.is_slow_or_postpone(now, now_us))
         {
+            return Ok(());
+        }
+
+        if self.next_timer == Timer::Hedge && silent && self.postpone_if_all_silent(now, now_us) {
             return Ok(());
         }
 
@@ -746,6 +757,32 @@ impl<'a> OperationDriver<'a> {
 
         self.may_have_reached_node = false;
         self.try_next_node(operation, reason)
+    }
+
+    /// Pings the nodes that may serve the request, so that silence tells a dead node from a busy one.
+    fn ping_nodes(&self) {
+        for target in self.order.all().chain(self.race.attempts().map(|attempt| attempt.target.clone())) {
+            self.routes().ping(target);
+        }
+    }
+
+    /// Postpones the failover of a batch of writes and returns `true`, unless its node was pinged and only other nodes have
+    /// responded. Two coordinators would compete for every key, which a cluster that is slow as a whole can least afford.
+    fn postpone_if_all_silent(&mut self, now: Instant, now_us: u64) -> bool {
+        if !self.shape.is_write_batch() {
+            return false;
+        }
+        let has_alternative = self.order.all().any(|target| self.race.is_outpaced_by(&target));
+        // The nodes do not all recover from a common stall at the same moment, so check once more.
+        if !std::mem::replace(&mut self.were_all_silent, !has_alternative) && has_alternative {
+            return false;
+        }
+
+        let delay = self.call.calls.hedge_policy.failover_delay(self.shape).unwrap_or_default();
+        self.wake_at = (now + (delay / 2).max(BACKOFF)).min(self.call.deadline);
+        self.race.sample_packets(now_us);
+        self.ping_nodes();
+        true
     }
 
     /// Returns whether the latest attempt has been in flight for longer than the hedging delay. If it has not,

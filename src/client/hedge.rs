@@ -63,6 +63,12 @@ pub(crate) struct RequestShape {
     pub(crate) exclusive: bool,
 }
 
+impl RequestShape {
+    pub(crate) fn is_write_batch(self) -> bool {
+        self.kind == OperationKind::Write && self.items > 1
+    }
+}
+
 /// The latency estimates and the hedge and retry budgets of one client.
 #[derive(Debug)]
 pub(crate) struct HedgePolicy {

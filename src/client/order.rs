@@ -104,6 +104,12 @@ impl<'a> NodeOrder<'a> {
         *self = Self { crosses_sites: self.crosses_sites, ..Self::new(self.routes, self.targets, self.strategy) };
     }
 
+    /// Returns the nodes of a whole round.
+    pub(crate) fn all(&self) -> impl Iterator<Item = Arc<Target>> {
+        let mut order = Self::new(self.routes, self.targets, self.strategy);
+        std::iter::from_fn(move || order.next())
+    }
+
     /// Returns whether there is only one node to try.
     pub(crate) fn is_single(&self) -> bool {
         match (&self.targets, &self.table) {

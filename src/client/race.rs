@@ -146,6 +146,11 @@ impl Race {
         self.attempts().all(Attempt::is_silent)
     }
 
+    /// Returns whether a node has responded to any request since the last sample.
+    pub(crate) fn is_outpaced_by(&self, target: &Target) -> bool {
+        self.attempts().all(|attempt| target.responded_since(attempt.sample.0))
+    }
+
     /// Returns the most complete of the large replies that are arriving.
     pub(crate) fn arriving_reply(&self) -> Option<PartialReply> {
         let replies = self.attempts().filter_map(|attempt| attempt.progress.get());

@@ -196,6 +196,29 @@ impl Routes {
         });
     }
 
+    /// Makes a node respond if it is alive. Does nothing if a ping is already in flight.
+    pub(crate) fn ping(self: &Arc<Self>, target: Arc<Target>) {
+        if target.is_pinged.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let routes = self.clone();
+        let ping = async move {
+            if target.link.request(PROBE_TIMEOUT, encode_noop).await.is_ok() {
+                routes.record_probe_response(&target);
+            }
+            target.is_pinged.store(false, Ordering::Relaxed);
+        };
+        let scope = self.scope.clone();
+        self.scope.spawn("client/ping", async move { scope.until_stopped(ping).await });
+    }
+
+    fn record_probe_response(&self, target: &Target) {
+        if target.record_probe_response(self.now_us()) {
+            tracing::debug!(target: LOG_TARGET, node = %target.label, "suspect node is responding again");
+            self.changed.notify_waiters();
+        }
+    }
+
     /// Probes a suspect node with backoff. Probing stops when the node responds to any request or leaves the cluster.
     async fn probe(&self, target: &Arc<Target>, mut delay: Duration) {
         let mut rng = self.scope.rng("client-probe");
@@ -212,10 +235,7 @@ impl Routes {
 
             // Any reply, even an error, shows that the node is alive.
             if response.is_ok() {
-                if target.record_probe_response(self.now_us()) {
-                    tracing::debug!(target: LOG_TARGET, node = %target.label, "suspect node is responding again");
-                    self.changed.notify_waiters();
-                }
+                self.record_probe_response(target);
                 return;
             }
             delay = delay.max(Target::probe_delay(failures));

@@ -25,6 +25,8 @@ pub(crate) struct Target {
     pub(crate) label: String,
     pub(crate) link: Link,
     pub(crate) load: Load,
+    /// Whether a [ping](crate::route::Routes::ping) is in flight.
+    pub(crate) is_pinged: AtomicBool,
     /// The cached round-trip time. `rtt_sampled_ms` is when it was sampled, on the client's clock.
     rtt_us: AtomicU64,
     rtt_sampled_ms: AtomicU64,
@@ -43,6 +45,7 @@ impl Target {
             label,
             link,
             load: Load::default(),
+            is_pinged: AtomicBool::new(false),
             rtt_us: AtomicU64::new(0),
             rtt_sampled_ms: AtomicU64::new(0),
             last_response_us: AtomicU64::new(0),

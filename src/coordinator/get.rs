@@ -32,8 +32,9 @@ use crate::read_level::{ReadLevel, ReadMode, Replicas};
 use crate::scope::{OwnedScope, RequestScope, Respond, StageTimings};
 use crate::{consensus, keyspace, level, policy, quorum_in, ring_of};
 
-/// The number of a request's keys that are read concurrently.
-const CONCURRENCY: usize = 16;
+/// The number of a request's keys that are read concurrently. A large record needs a permit, so these reads hold less
+/// memory than a response may.
+const CONCURRENCY: usize = limits::BATCH_BYTES_MAX / limits::LANE_FRAME_MAX / 2;
 /// A sloppy read waits for a majority of the owners for at most this fraction of its time. The rest is for the reachable
 /// nodes, and for the write that usually follows.
 const MAJORITY_TIME_DIVISOR: u32 = 4;
@@ -54,7 +55,7 @@ pub fn get(
         return get.start(key, scope, |outcome, scope: &OwnedScope| respond(Ok(vec![outcome]), scope));
     }
 
-    // Reading a few keys at a time limits the memory of a request that exceeds the size limit of a response.
+    // Reading only some keys at a time limits the memory of a request that exceeds the size limit of a response.
     let read_all = async move {
         let count = keys.len();
         let read = |key: Blob| {

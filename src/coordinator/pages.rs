@@ -11,7 +11,7 @@ use dynamomini_model::types::PartitionId;
 use dynamomini_placement::view::Atomicity;
 use dynamomini_replica::read_gate::ReadScope;
 use dynamomini_replica::stats::StorageCall;
-use dynamomini_replica::{check_keyspace, storage_error};
+use dynamomini_replica::{Contents, check_keyspace, storage_error};
 use dynamomini_storage::{ScanFilter, ScanKeys, ScanPage, StoreError};
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::error::ServeError;
@@ -60,10 +60,12 @@ pub fn first_pages(
         let PagesRequest { partitions, prefix, limit, wall_ms, with_values } = request;
         let soft_deadline = replica_soft_deadline(deadline);
         // If this fails, all partitions are read, and the one that has caused the failure reports it.
-        let may_have_records = base.replica.may_have_records(&partitions, &prefix.0, deadline).await.ok();
+        let contents = base.replica.contents(&partitions, &prefix.0, wall_ms, deadline).await.ok();
         let read = |(index, partition): (usize, PartitionId)| {
-            if may_have_records.as_ref().is_some_and(|may_have_records| !may_have_records[index]) {
-                return std::future::ready(Ok(LivePage::default())).left_future();
+            match contents.as_ref().map_or(Contents::AnyRecords, |contents| contents[index]) {
+                Contents::Nothing => return std::future::ready(Ok(LivePage::default())).left_future(),
+                Contents::DeadRecords => return std::future::ready(Ok(dead_page())).left_future(),
+                Contents::AnyRecords => {}
             }
             let page = PageRequest { partition, prefix: prefix.clone(), after: None, limit };
             let read = async move {
@@ -102,6 +104,12 @@ pub fn first_pages(
         }
         Ok(pages)
     })
+}
+
+/// Returns the page of a partition that has only dead records. They count as one, because none of them was read. The
+/// coordinator still learns that a key in the page of another replica may be deleted here.
+fn dead_page() -> LivePage {
+    LivePage { skipped: 1, ..LivePage::default() }
 }
 
 /// Stored keys with their encoded records.
@@ -148,6 +156,10 @@ pub fn live_page<'a>(
         let scope = ReadScope::Range(range.partition, &range.prefix.0);
         let epoch = base.replica.wait_until_readable(scope, deadline).await?;
         base.replica.check_range(range.partition, &range.prefix.0)?;
+        if !*with_deletes && base.replica.lack_live_keys(&[range.partition], &range.prefix.0, epoch, *wall_ms) == [true]
+        {
+            return base.replica.check_still_readable(scope, epoch).map(|()| dead_page());
+        }
         let limit = page_limit(range);
         let bytes_max = Knob::ListingSize.size(limits::SCAN_PAGE_BYTES);
         let soft_deadline = replica_soft_deadline(deadline);

@@ -10,8 +10,8 @@
 //!
 //! A read of the header follows the same steps, but the replicas leave out large values while they are being compared.
 //! Merging, repair and consensus always use whole records. The embedded engine has the header and the first bytes of
-//! the value in its index. With Redis storage, a replica reads the whole record unless it has cached the header from
-//! its own write, but the value still stays on the replica's node.
+//! the value in its index. With Redis storage, a replica reads the whole record unless it has cached the header,
+//! but the value still stays on the replica's node.
 //!
 //! A read holds a large record only with a [permit](super::record_memory). If it has to wait for that, it starts again.
 

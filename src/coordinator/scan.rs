@@ -3,7 +3,7 @@
 //! A replica omits its dead (deleted or expired) records, so that they cost neither network traffic nor a merge. An
 //! omitted tombstone may supersede a value that another replica has returned. If a replica omitted records, the
 //! coordinator therefore queries that replica for any key that appears only in the other replicas' pages. A page ends
-//! early after a fixed number of dead records, which bounds its cost.
+//! early after a fixed number of dead records, which bounds its cost. A partition without live keys is not read at all.
 //!
 //! If fewer than R replicas hold a key's latest consensus proposal, that write may still fail. A scan of a majority
 //! [settles](super::settle) such a key before it returns the page.
@@ -67,8 +67,8 @@ pub type IsComplete<'a> = &'a (dyn Fn(PartitionId) -> bool + Sync);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PageEnd {
     AtLimit,
-    /// After the keys that were read from the same bucket. This saves further requests if the caller's cursor can only
-    /// name a bucket.
+    /// At the end of the bucket, unless that bucket has more keys than a page can hold. This is for a caller whose cursor
+    /// can only name a bucket.
     AfterBucket,
 }
 
@@ -246,6 +246,7 @@ impl Scan<'_> {
         let mut failed = Vec::new();
         // The rest of a bucket says little about the size of the next ones.
         let partial_buckets = u32::from(after.is_some());
+        let page_limit = if page_end == PageEnd::AfterBucket { limits::SCAN_PAGE_MAX } else { self.limit };
         let partitions_per_bucket = self.partitions_of(Bucket(0)).count();
         let key_offset = self.keyspace.key(&[]).len();
         let user_key = |key: &Bytes| (key.len() >= key_offset).then(|| key.slice(key_offset..));
@@ -260,7 +261,7 @@ impl Scan<'_> {
             let mut prefetched = prefetched.into_iter();
             let reads = (next_bucket..buckets).take(width).map(|bucket| {
                 let known = prefetched.by_ref().take(partitions_per_bucket).collect();
-                self.read_bucket(Bucket(bucket), after.take(), known, &failed)
+                self.read_bucket(Bucket(bucket), after.take(), page_limit, known, &failed)
             });
 
             let mut pages = std::pin::pin!(stream::iter(reads).buffered(CONCURRENCY));
@@ -297,10 +298,10 @@ impl Scan<'_> {
                 read_ahead(Knob::ListingSize.size(limits::SCAN_PAGE_BYTES) - bytes, bytes, whole_buckets);
             let width_max = if prefetches { PREFETCHED_BUCKETS_MAX } else { CONCURRENCY };
             width = until_key_limit.min(until_byte_limit).min(width_max);
-            if skipped > 0 {
+            let buckets_read = next_bucket - start.0;
+            if skipped > buckets_read as usize {
                 // A page ends after a fixed number of dead records. Estimate the bucket in which that limit will be
                 // reached, and do not read far beyond it.
-                let buckets_read = next_bucket - start.0;
                 let affordable = read_ahead(limits::SCAN_SKIPPED_MAX.saturating_sub(skipped), skipped, buckets_read);
                 width = width.min(affordable).min(2 * buckets_read as usize);
             }
@@ -392,17 +393,32 @@ impl Scan<'_> {
         &self,
         bucket: Bucket,
         after: Option<Blob>,
+        limit: usize,
         known: Vec<ReplicaPages>,
         failed: &[NodeId],
     ) -> Result<Page, ServeError> {
         let after = after.map(|key| self.keyspace.key(&key));
         let mut known = known.into_iter();
         let mut reads = Vec::new();
+        let mut skipped = 0;
         for partition in self.partitions_of(bucket) {
             let pages = known.next().unwrap_or_default();
-            reads.push(self.read_quorum(bucket, partition, after.clone(), pages, failed).boxed());
+            if self.is_empty_on_quorum(partition, &pages) {
+                skipped += pages.iter().map(|(_, page)| page.skipped as usize).max().unwrap_or(0);
+            } else {
+                reads.push(self.read_quorum(bucket, partition, after.clone(), limit, pages, failed).boxed());
+            }
         }
-        Ok(join_partitions(try_join_all(reads).await?))
+        let page = join_partitions(try_join_all(reads).await?);
+        Ok(Page { skipped: page.skipped + skipped, ..page })
+    }
+
+    /// Checks whether the prefetched pages of a partition suffice to show that it has no live keys.
+    fn is_empty_on_quorum(&self, partition: PartitionId, pages: &ReplicaPages) -> bool {
+        let responders: SmallVec<[NodeId; 3]> = pages.iter().map(|(node, _)| *node).collect();
+        !self.asks_all_owners
+            && pages.iter().all(|(_, page)| page.items.is_empty() && page.resume.is_none())
+            && self.is_quorum(self.ring.preference_list(partition), &responders)
     }
 
     /// Counts the live keys of a partition by listing them.
@@ -415,7 +431,7 @@ impl Scan<'_> {
         let mut keys = 0;
         let mut after = None;
         loop {
-            let page = self.read_quorum(bucket, partition, after, Vec::new(), &[]).boxed().await?;
+            let page = self.read_quorum(bucket, partition, after, self.limit, Vec::new(), &[]).boxed().await?;
             for (_, state) in &page.records {
                 keys += u64::from(match conflict {
                     ConflictPolicy::Siblings => state.live(self.wall_ms).next().is_some(),
@@ -486,6 +502,7 @@ impl Scan<'_> {
         bucket: Bucket,
         partition: PartitionId,
         after: Option<Bytes>,
+        limit: usize,
         mut pages: ReplicaPages,
         failed: &[NodeId],
     ) -> Result<Page, ServeError> {
@@ -493,7 +510,7 @@ impl Scan<'_> {
         // If this read fails, the local replica gets another chance below, where its error is reported.
         if pages.is_empty()
             && (self.is_complete)(partition)
-            && let Ok(page) = self.request_page(coordinator.id, partition, after.clone()).await
+            && let Ok(page) = self.request_page(coordinator.id, partition, after.clone(), limit).await
             && let Ok(page) = self.merge_replicas(bucket, &[(coordinator.id, page)]).await
         {
             return Ok(page);
@@ -503,7 +520,7 @@ impl Scan<'_> {
         let known = pages.iter().map(|(node, _)| *node);
         let untried = self.untried_owners(partition, &pages, failed);
         let quorum = GatherQuorum::new([self.wanted_quorum(partition, failed); 2], [owners, &[]], known, untried);
-        let call = |node: NodeId| self.request_page(node, partition, after.clone()).boxed();
+        let call = |node: NodeId| self.request_page(node, partition, after.clone(), limit).boxed();
         let mut gather = Gather::new(quorum, coordinator.timeouts.hedge, call);
         let mut unanswered = Vec::new();
         let mut may_retry = true;
@@ -691,9 +708,10 @@ impl Scan<'_> {
         node: NodeId,
         partition: PartitionId,
         after: Option<Bytes>,
+        limit: usize,
     ) -> Result<LivePage, PeerError> {
         let coordinator = self.coordinator;
-        let limit = u32::try_from(self.limit).unwrap_or(u32::MAX);
+        let limit = u32::try_from(limit).unwrap_or(u32::MAX);
         let page = PageRequest { partition, prefix: Blob(self.prefix.clone()), after: after.map(Blob), limit };
         if self.selection == Selection::All {
             return self.request_whole_page(node, page).await;

@@ -28,7 +28,8 @@ pub fn is_large(record_bytes: usize) -> bool {
 /// The options of a read from one replica.
 #[derive(Debug, Clone, Copy)]
 pub struct FetchOptions {
-    /// Whether the digest is enough.
+    /// Whether the digest is enough. The replica takes it from the header, and leaves the verification of an uncached
+    /// value to the periodic rescan.
     pub digest_only: bool,
     /// Whether the replica must confirm its record.
     pub confirmed: bool,
@@ -38,15 +39,20 @@ pub struct FetchOptions {
 }
 
 impl FetchOptions {
-    /// Checks whether the replica must verify the record, because the reader may receive too little of it to do so.
-    fn needs_verification(self) -> bool {
+    /// Checks whether the reader may receive only a part of the record. It then cannot verify the record itself.
+    fn is_partial(self) -> bool {
         self.digest_only || self.header_only
     }
 
-    /// Checks whether a read of headers needs nothing besides this header. It also returns small values.
+    /// Checks whether a partial read needs nothing besides this header. A read of headers also returns small values.
     fn is_satisfied_by(self, header: &StoredValue) -> bool {
         self.digest_only || header.value.as_deref().and_then(record::without_large_values).is_some()
     }
+}
+
+/// Checks whether a record is missing, or known to be intact.
+fn is_verified(stored: &StoredValue) -> bool {
+    stored.is_checked || stored.value.is_none()
 }
 
 /// One replica's response to a read.
@@ -82,17 +88,19 @@ impl Replica {
     pub fn fetch_cached(&self, key: &StorageKey, options: FetchOptions) -> Option<FetchedRecord> {
         let epoch = self.check_readable(ReadScope::Key(&key.key)).ok()?;
         let ticket = self.acceptor.ticket(key);
-        let header = if options.header_only { self.engine.get_header(key) } else { None };
-        let stored = match header.filter(|header| options.is_satisfied_by(header)) {
-            Some(header) => header,
-            None => self.engine.get_one_cached(key)?,
-        };
-        if options.needs_verification() && !stored.is_checked && stored.value.is_some() {
-            return None;
-        }
+        let cached = self.engine.get_one_cached(key).filter(|stored| !options.is_partial() || is_verified(stored));
+        let stored = cached.or_else(|| self.sufficient_header(key, options))?;
         let _span = tracing::debug_span!("storage_read", keys = 1);
         let fetched = self.to_fetched(key, stored, ticket, options).ok()?;
         self.check_still_readable(ReadScope::Key(&key.key), epoch).ok().map(|()| fetched)
+    }
+
+    /// Returns the header of a record, if it is in memory and the read needs nothing else.
+    fn sufficient_header(&self, key: &StorageKey, options: FetchOptions) -> Option<StoredValue> {
+        if !options.is_partial() {
+            return None;
+        }
+        self.engine.get_header(key).filter(|header| options.is_satisfied_by(header))
     }
 
     /// Speeds up the reads of cached records that are about to follow.
@@ -220,13 +228,15 @@ impl Replica {
         options: FetchOptions,
         deadline: Instant,
     ) -> Result<Vec<StoredValue>, ServeError> {
-        if !options.header_only {
+        if !options.is_partial() || keys.is_empty() {
             return self.fetch_some(keys, deadline).await;
         }
-        let mut headers = self.engine.get_headers(keys).await.map_err(|error| storage_error(&error))?;
-        for header in &mut headers {
-            header.take_if(|header| !options.is_satisfied_by(header));
+        // The cache is faster to search than the headers.
+        if let Some(cached) = self.engine.get_cached(keys).filter(|cached| cached.iter().all(is_verified)) {
+            let _span = tracing::debug_span!("storage_read", keys = keys.len());
+            return Ok(cached);
         }
+        let headers: Vec<_> = keys.iter().map(|key| self.sufficient_header(key, options)).collect();
         let others = keys.iter().zip(&headers).filter(|(_, header)| header.is_none());
         let others: Vec<StorageKey> = others.map(|(key, _)| key.clone()).collect();
         let records = if others.is_empty() { Vec::new() } else { self.fetch_some(&others, deadline).await? };
@@ -261,7 +271,7 @@ impl Replica {
         options: FetchOptions,
     ) -> Result<FetchedRecord, ServeError> {
         let FetchOptions { digest_only, confirmed, header_only } = options;
-        if let Some(record) = stored.value.as_ref().filter(|_| options.needs_verification() && !stored.is_checked) {
+        if let Some(record) = stored.value.as_ref().filter(|_| options.is_partial() && !stored.is_checked) {
             self.verify(&key.key, record)?;
             stored.is_checked = true;
         }

@@ -84,6 +84,7 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use rand::Rng;
+pub use range::Contents;
 pub use storage::health_status;
 use tokio::sync::mpsc;
 

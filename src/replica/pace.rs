@@ -4,8 +4,9 @@
 //! matter how many run at once. After each step, a task sleeps in proportion to the time that the step took. The share
 //! adapts to foreground latency (Dynamo §6.5) every half second, or every few seconds if there are few requests:
 //!
-//! 1. While there are no requests, the share doubles until it is 100%.
-//! 2. When requests appear, or background work starts on a busy node, the share drops to its minimum. The
+//! 1. A light load has too few requests for a percentile, and leaves the node mostly idle. The share then doubles until
+//!    it is 100%. It is halved only if a request exceeds both the configured target and the baseline.
+//! 2. When the load stops being light, or background work starts on a busy node, the share drops to its minimum. The
 //!    minimum is above zero, so background work still makes progress.
 //! 3. The baseline is the 99th percentile latency of each request kind. It is measured over five to ten seconds, and is
 //!    updated only while background work is negligible or the share is at the minimum.
@@ -41,7 +42,8 @@ const MONITORED: [RequestKind; 5] =
     [RequestKind::Put, RequestKind::Get, RequestKind::Forwarded, RequestKind::Apply, RequestKind::Fetch];
 /// The interval between adjustments.
 const WINDOW: Duration = Duration::from_millis(500);
-/// The longest interval between adjustments while there are too few samples.
+/// The longest interval between adjustments while there are too few samples. A load is light if it does not yield
+/// [`SAMPLES_MIN`] samples in this time.
 const WINDOW_MAX: Duration = Duration::from_secs(2);
 /// The minimum number of samples for a percentile.
 const SAMPLES_MIN: u64 = 100;
@@ -74,8 +76,8 @@ struct PaceState {
     before: Latencies,
     /// The time spent on background work in the current window.
     worked: Duration,
-    /// Whether the previous window had no requests.
-    no_requests: bool,
+    /// Whether the load was light in the previous window.
+    was_light: bool,
     baseline: Baseline,
     /// The times at which the last queued sleep ends, for normal and for urgent work.
     sleep_ends: [Option<Instant>; 2],
@@ -114,7 +116,7 @@ impl Pace {
             since: now,
             before: Default::default(),
             worked: Duration::ZERO,
-            no_requests: true,
+            was_light: true,
             baseline,
             sleep_ends: [None; 2],
         };
@@ -194,10 +196,11 @@ impl PaceState {
         }
 
         let recent: Latencies = std::array::from_fn(|kind| requests[kind].since(&self.before[kind]));
-        let no_requests = recent.iter().all(|recent| recent.count() == 0);
+        let count: u64 = recent.iter().map(Distribution::count).sum();
+        let is_light = u128::from(count) * WINDOW_MAX.as_millis() < u128::from(SAMPLES_MIN) * elapsed.as_millis();
         let idle = self.worked * NEGLIGIBLE_ONE_IN < elapsed;
         let (samples, slow) = self.count_slow(&recent, target);
-        if !no_requests && !self.no_requests && !idle && samples < SAMPLES_MIN && elapsed < WINDOW_MAX {
+        if !is_light && !self.was_light && !idle && samples < SAMPLES_MIN && elapsed < WINDOW_MAX {
             return;
         }
 
@@ -205,8 +208,9 @@ impl PaceState {
             self.baseline.add(&recent, now);
         }
         self.share = match () {
-            () if no_requests => (self.share * 2).min(FULL),
-            () if self.no_requests || idle || samples == 0 => SHARE_MIN,
+            () if is_light && self.has_missed_target(&recent, target) => (self.share / 2).max(SHARE_MIN),
+            () if is_light => (self.share * 2).min(FULL),
+            () if self.was_light || idle || samples == 0 => SHARE_MIN,
             () if slow > (samples / SLOW_ONE_IN).max(1) => (self.share / 2).max(SHARE_MIN),
             () => (self.share + self.share / 4).min(FULL),
         };
@@ -214,13 +218,21 @@ impl PaceState {
         self.since = now;
         self.before = requests;
         self.worked = Duration::ZERO;
-        self.no_requests = no_requests;
+        self.was_light = is_light;
+    }
+
+    /// Checks whether any request was slower than the target, and also slower than it would have been without background
+    /// work.
+    fn has_missed_target(&self, recent: &Latencies, target: Duration) -> bool {
+        recent.iter().enumerate().any(|(kind, recent)| {
+            let usual = self.baseline.latencies(kind).per_mille(990).unwrap_or_default();
+            recent.longer_than(target.max(tolerated(usual))) > 0
+        })
     }
 
     /// Returns the number of requests whose kind has a baseline, and how many of those were too slow.
     fn count_slow(&self, recent: &Latencies, target: Duration) -> (u64, u64) {
-        let threshold =
-            |kind| self.baseline.p99(kind).map(|baseline| target.min(baseline * SLOWDOWN_MAX.0 / SLOWDOWN_MAX.1));
+        let threshold = |kind| self.baseline.p99(kind).map(|baseline| target.min(tolerated(baseline)));
         let with_baseline = recent.iter().enumerate().filter_map(|(kind, recent)| Some((recent, threshold(kind)?)));
         with_baseline
             .fold((0, 0), |(total, slow), (recent, max)| (total + recent.count(), slow + recent.longer_than(max)))
@@ -236,11 +248,21 @@ impl Baseline {
         self.last.iter_mut().zip(requests).for_each(|(last, more)| last.merge(more));
     }
 
-    fn p99(&self, kind: usize) -> Option<Duration> {
+    fn latencies(&self, kind: usize) -> Distribution {
         let mut merged = self.earlier[kind].clone();
         merged.merge(&self.last[kind]);
-        merged.per_mille(990).filter(|_| merged.count() >= SAMPLES_MIN)
+        merged
     }
+
+    fn p99(&self, kind: usize) -> Option<Duration> {
+        let latencies = self.latencies(kind);
+        latencies.per_mille(990).filter(|_| latencies.count() >= SAMPLES_MIN)
+    }
+}
+
+/// Returns the latency up to which a request does not count as slowed down.
+fn tolerated(baseline: Duration) -> Duration {
+    baseline * SLOWDOWN_MAX.0 / SLOWDOWN_MAX.1
 }
 
 #[cfg(test)]
@@ -258,10 +280,10 @@ mod tests {
         pace.adjust(meters);
     }
 
-    /// Simulates a period without background work.
+    /// Simulates a period of heavy load without background work.
     async fn idle_period(pace: &Pace, meters: &Meters, latency: Duration) {
         tokio::time::advance(BASELINE_AGE).await;
-        (0..SAMPLES_MIN).for_each(|_| meters.requests(RequestKind::Put).record(latency));
+        (0..10 * SAMPLES_MIN).for_each(|_| meters.requests(RequestKind::Put).record(latency));
         pace.adjust(meters);
     }
 
@@ -276,8 +298,8 @@ mod tests {
         let pace = Pace::new(TARGET);
         let meters = Meters::default();
         assert_eq!(throttle(&pace, &meters, WORK).await, Duration::ZERO);
-        window(&pace, &meters, WORK, 1).await;
-        assert_eq!(pace.share(), SHARE_MIN, "the first request arrived during background work");
+        window(&pace, &meters, WORK, SAMPLES_MIN).await;
+        assert_eq!(pace.share(), SHARE_MIN, "the load began during background work");
         assert_eq!(throttle(&pace, &meters, WORK).await, WORK * (FULL / SHARE_MIN - 1));
         assert_eq!(throttle(&pace, &meters, Duration::from_secs(1)).await, SLEEP_MAX);
         for _ in 0..10 {
@@ -289,10 +311,26 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn light_load_throttles_only_above_the_target() {
+        let pace = Pace::new(TARGET);
+        let meters = Meters::default();
+        for _ in 0..10 {
+            window(&pace, &meters, TARGET / 2, 10).await;
+            assert_eq!(pace.share(), FULL);
+        }
+        window(&pace, &meters, TARGET * 2, 1).await;
+        assert_eq!(pace.share(), FULL / 2);
+        for _ in 0..12 {
+            window(&pace, &meters, TARGET * 2, 1).await;
+        }
+        assert_eq!(pace.share(), FULL, "the requests are just as slow at the minimum share");
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn replica_requests_count_as_load() {
         let pace = Pace::new(TARGET);
         let meters = Meters::default();
-        meters.requests(RequestKind::Apply).record(WORK);
+        (0..SAMPLES_MIN).for_each(|_| meters.requests(RequestKind::Apply).record(WORK));
         window(&pace, &meters, WORK, 0).await;
         assert_eq!(pace.share(), SHARE_MIN);
     }

@@ -21,6 +21,15 @@ use crate::{Replica, check_keyspace, limits, storage_error};
 /// The maximum number of records that are read at once. It bounds the waste if their values fill the page early.
 const STEP_RECORDS_MAX: usize = 128;
 
+/// The records that a partition may have under a prefix.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Contents {
+    Nothing,
+    /// At most deleted, expired and internal records.
+    DeadRecords,
+    AnyRecords,
+}
+
 impl Replica {
     /// Returns the first live records of a range. The page ends early at `soft_deadline`, or after many dead records.
     /// Fails if any record cannot be read, because it must not be mistaken for an absent one.
@@ -91,20 +100,34 @@ impl Replica {
         Ok(ReplicaRange { page, register })
     }
 
-    /// Checks for each partition whether it may have records with a prefix. That costs much less than reading the
-    /// partitions one by one.
-    pub async fn may_have_records(
+    /// Returns what each partition holds under a prefix. That costs much less than reading the partitions one by one.
+    pub async fn contents(
         &self,
         partitions: &[PartitionId],
         prefix: &Bytes,
+        wall_ms: u64,
         deadline: Instant,
-    ) -> Result<Vec<bool>, ServeError> {
+    ) -> Result<Vec<Contents>, ServeError> {
         let buckets = self.buckets_of(partitions)?;
         let epoch = self.begin_range_read(partitions, prefix, deadline).await?;
-        let found = self.engine.has_keys(&buckets, &KeyRange::prefix(prefix)).await;
-        let found = found.map_err(|error| storage_error(&error))?;
+        let are_dead = self.lack_live_keys(partitions, prefix, epoch, wall_ms);
+        let others: Vec<Bucket> =
+            buckets.iter().zip(&are_dead).filter(|(_, dead)| !**dead).map(|(bucket, _)| *bucket).collect();
+        let found = self.engine.has_keys(&others, &KeyRange::prefix(prefix)).await;
+        let mut found = found.map_err(|error| storage_error(&error))?.into_iter();
         self.check_range_read(partitions, prefix, epoch)?;
-        Ok(found)
+
+        let to_contents = |is_dead: bool| match is_dead {
+            true => Contents::DeadRecords,
+            false if found.next() == Some(false) => Contents::Nothing,
+            false => Contents::AnyRecords,
+        };
+        Ok(are_dead.into_iter().map(to_contents).collect())
+    }
+
+    /// Checks for each partition whether its summary shows that no key with a prefix is live at `wall_ms`.
+    pub fn lack_live_keys(&self, partitions: &[PartitionId], prefix: &[u8], epoch: Epoch, wall_ms: u64) -> Vec<bool> {
+        self.summaries().lack_live_keys(record::keyspace_of(prefix).unwrap_or_default(), epoch, partitions, wall_ms)
     }
 
     fn buckets_of(&self, partitions: &[PartitionId]) -> Result<Vec<Bucket>, ServeError> {

@@ -80,6 +80,10 @@ impl Cache {
         self.bytes
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
     /// Changes the capacity. Any excess is evicted gradually, by later inserts and by [`Self::shrink_step`].
     pub(super) fn set_capacity(&mut self, bytes_max: usize) {
         self.bytes_max = bytes_max;
@@ -171,7 +175,9 @@ impl Cache {
 
     /// Removes the cached value of a key, and frees its memory.
     pub(super) fn remove(&mut self, bucket: Bucket, key: &[u8]) {
-        self.remove_entry(self.hash(bucket, key));
+        if !self.is_empty() {
+            self.remove_entry(self.hash(bucket, key));
+        }
     }
 
     /// Removes an entry in constant time. The first entry of the queue takes its position, and is therefore evicted a

@@ -299,7 +299,7 @@ pub(crate) fn record_with_siblings(key: &[u8], count: u64, value_bytes: usize) -
 }
 
 async fn header_scans_omit_values(engine: &Engine) {
-    const VALUE_BYTES: usize = 4_000;
+    const VALUE_BYTES: usize = 5_000;
     let usual = record_with_siblings(b"usual", 1, VALUE_BYTES);
     let long_header = record_with_siblings(b"long", 30, 10);
     let header = |record: &[u8]| record::without_values(record).map(<[u8]>::to_vec);

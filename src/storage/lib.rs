@@ -170,7 +170,7 @@ pub const UNREADABLE: Bytes = Bytes::new();
 pub struct StoredValue {
     /// The value, or `None` if the key does not exist.
     pub value: Option<Bytes>,
-    /// Whether the value has stayed in memory since [`Engine::write_checked`], and so needs no validation.
+    /// Whether the value has stayed in memory since it was validated, as for [`Engine::write_checked`].
     pub is_checked: bool,
     /// Whether `value` is only the prefix that contains the record's header. See [`Engine::get_for_update`].
     pub is_header: bool,
@@ -602,15 +602,11 @@ impl Engine {
     /// Returns the header of a record without blocking, if the engine keeps it in memory.
     pub fn get_header(&self, storage_key: &StorageKey) -> Option<StoredValue> {
         self.check_read(std::slice::from_ref(storage_key)).ok()?;
-        if let Self::Embedded(engine) = self { engine.get_header(storage_key) } else { None }
-    }
-
-    /// Like [`Engine::get_header`] for several records, but may contact the Redis server in order to verify its cache.
-    pub async fn get_headers(&self, storage_keys: &[StorageKey]) -> Result<Vec<Option<StoredValue>>, StoreError> {
         match self {
-            Self::Memory(_) | Self::Embedded(_) => Ok(storage_keys.iter().map(|key| self.get_header(key)).collect()),
+            Self::Memory(_) => None,
+            Self::Embedded(engine) => engine.get_header(storage_key),
             #[cfg(feature = "redis")]
-            Self::Redis(engine) => Box::pin(engine.get_headers(storage_keys)).await,
+            Self::Redis(engine) => engine.get_header(storage_key),
         }
     }
 

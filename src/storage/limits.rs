@@ -89,8 +89,8 @@ pub const STORE_LARGE_FRAME_MIN: u64 = 64 * 1024;
 pub const STORE_TRIM_PIECE: u64 = 8 * 1024 * 1024;
 /// Amount of unsynced data above which the embedded engine syncs without waiting for the end of the sync interval.
 pub const STORE_UNSYNCED_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// Maximum size of a value in the embedded engine's cache.
-pub const STORE_CACHED_VALUE_MAX: usize = 1024 * 1024;
+/// Maximum size of a cached record. Other requests wait while it is copied into the cache.
+pub const STORE_CACHED_VALUE_MAX: usize = 2 * 1024 * 1024;
 /// Maximum delay between attempts to write to a failed disk, in maintenance intervals. The node rejects writes for
 /// up to this long after an operator has freed space.
 pub const STORE_RECOVERY_PAUSE_MAX: u32 = 7;

@@ -1,14 +1,14 @@
 //! One summary of each keyspace in each partition: its size, its live keys and its next expiries.
 //!
 //! The write loops update the summaries with [`Summaries::begin`] and [`Summaries::end`], and
-//! [`Replica::summarize`](crate::Replica::summarize) rebuilds them from the record headers. `DBSIZE`, quotas, eviction,
-//! the stripping of expired values, keyspace events and the capacity checks read them.
+//! [`Replica::summarize`](crate::Replica::summarize) rebuilds them from the record headers. `DBSIZE`, scans, quotas,
+//! eviction, the stripping of expired values, keyspace events and the capacity checks read them.
 //!
 //! Summaries exist only in memory. Two invariants hold:
 //!
 //! - Every change of a record passes through a write loop, so a summary that was exact stays exact. The exceptions are
 //!   a new storage epoch, a write with an unknown outcome and a corrupt record, each of which causes a rebuild.
-//! - No reader depends on a summary for safety. Replicas must agree on a count, the sequencer decides whether a key has
+//! - No reader depends on a summary for safety. Replicas must agree on a count or a page, the sequencer decides whether a key has
 //!   expired, and a write loop checks a record before it strips it.
 //!
 //! Start with `partition` (one summary), then read this file (all summaries of a replica) and `walk` (the rebuild).
@@ -291,6 +291,29 @@ impl Summaries {
             None => state.surveyed.contains(partition).then(KeyTotals::default),
         };
         partitions.iter().map(live_keys).collect()
+    }
+
+    /// Checks for each partition whether its summary shows that no key of the keyspace is live at `wall_ms`.
+    pub fn lack_live_keys(&self, name: &str, epoch: Epoch, partitions: &[PartitionId], wall_ms: u64) -> Vec<bool> {
+        let state = &mut *self.state.lock();
+        state.enter_epoch(epoch);
+        let Some((name, _)) = state.keyspaces.get_key_value(name) else { return vec![false; partitions.len()] };
+        let is_counted_as_empty = |partition: &PartitionId| {
+            let live = state.summaries.get(*partition, name).and_then(|summary| summary.live_at(wall_ms));
+            live.is_some_and(|live| live.keys == 0)
+        };
+        let mut are_empty: Vec<bool> = partitions.iter().map(is_counted_as_empty).collect();
+
+        // Reads can see a change before the summary has it.
+        if are_empty.contains(&true) {
+            let positions =
+                state.in_flight.iter().flatten().filter_map(|change| position(&state.hash, &change.key.key));
+            let changing: BTreeSet<PartitionId> = positions.map(|position| state.partitions.of(position)).collect();
+            for (is_empty, partition) in are_empty.iter_mut().zip(partitions) {
+                *is_empty &= !changing.contains(partition);
+            }
+        }
+        are_empty
     }
 
     /// Selects the keyspaces that have a quota, each with the partitions that this node owns. The usage of a partition counts

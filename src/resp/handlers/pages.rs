@@ -12,11 +12,8 @@ use tokio::time::Instant;
 use crate::budget::Reservation;
 use crate::scope::CommandScope;
 
-/// The number of keys that a page requests beyond those that are wanted, in order to reach the end of their bucket. The
-/// next call reads these keys again, together with all dead keys between them.
+/// The number of keys that a page requests beyond those that are wanted, which makes a further request less likely.
 const READ_AHEAD: usize = 4;
-/// The size of a further page, as a multiple of the keys that were found beyond those that are wanted.
-const PAGE_GROWTH: usize = 3;
 
 /// The number of keys below which a sample is too small to be cut short by a slow scan.
 pub(super) const SAMPLE_MIN: usize = 1_000;
@@ -145,14 +142,10 @@ impl<'a> Pages<'a> {
         // The bucket of the last key collected, or the starting bucket while no key has been collected.
         let mut current = self.next.as_ref().map_or(Bucket(0), |cursor| cursor.bucket);
 
-        // Beyond `min_keys`, the pages start small and grow, so that the rest of a large bucket needs few requests.
         loop {
             found.charge()?;
-            let limit = match found.keys.len().checked_sub(min_keys) {
-                None => (min_keys - found.keys.len()).saturating_add(READ_AHEAD),
-                Some(excess) => excess.saturating_mul(PAGE_GROWTH).max(READ_AHEAD),
-            };
-            let limit = limit.min(limits::SCAN_PAGE_MAX);
+            // A page usually continues to the end of the bucket in which it reaches its limit.
+            let limit = min_keys.saturating_sub(found.keys.len()).saturating_add(READ_AHEAD).min(limits::SCAN_PAGE_MAX);
             let Some(page) = self.next(limit).await? else { break };
             let is_short = page.len() < limit;
             let is_overdue = self.is_overdue(found.keys.len() + page.len());

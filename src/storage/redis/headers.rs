@@ -8,32 +8,12 @@
 use bytes::Bytes;
 use dynamomini_model::types::{Bucket, Epoch};
 
+use crate::ScanPage;
 use crate::redis::disk::Purpose;
 use crate::redis::link::{Link, ServerSession};
 use crate::redis::scripts::stored_header;
-use crate::{ScanPage, StorageKey, StoreError, StoredValue};
 
 impl Link {
-    /// Returns the cached header of each record that this session has written.
-    pub(super) async fn get_headers(
-        &self,
-        storage_keys: &[StorageKey],
-    ) -> Result<Vec<Option<StoredValue>>, StoreError> {
-        let mut headers = vec![None; storage_keys.len()];
-        let Some(session) = self.current_session() else { return Ok(headers) };
-        for (header, storage_key) in headers.iter_mut().zip(storage_keys) {
-            *header = session.cache().find_header(storage_key).filter(|stored| stored.is_checked);
-        }
-        if headers.iter().any(Option::is_some) {
-            // Like any read, this one must verify the sentinel.
-            self.get_many(&[]).await?;
-            if self.epoch() != session.epoch {
-                return Err(StoreError::EpochChanged);
-            }
-        }
-        Ok(headers)
-    }
-
     /// Replaces the large records in a page with their headers, and stores those headers for the next scan. The page must
     /// have been read in `epoch`.
     pub(super) async fn add_missing_headers(&self, epoch: Epoch, bucket: Bucket, page: &mut ScanPage) {

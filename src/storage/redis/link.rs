@@ -38,7 +38,7 @@ use crate::redis::memory::MemoryBudget;
 use crate::redis::scripts::{Guard, Meta, Reply, Scripts};
 use crate::redis::sentinel::{Comparison, Sentinel};
 use crate::redis::server::ServerInfo;
-use crate::redis::write_cache::WriteCache;
+use crate::redis::session_cache::SessionCache;
 use crate::redis::{durability, scripts};
 use crate::{Health, OpenError, RedisConfig, RedisSecrets, RedisTls, StoreError, epoch, limits};
 
@@ -206,8 +206,7 @@ pub(super) struct ServerSession {
     /// The highest write count seen in any response. Every write increments the write count in the database, so a lower
     /// count reveals a rollback.
     highest_commits: Arc<AtomicU64>,
-    /// The values that this session has written.
-    pub(super) cache: Arc<Mutex<WriteCache>>,
+    pub(super) cache: Arc<Mutex<SessionCache>>,
     pub(super) watch: Arc<Mutex<Watch>>,
 }
 
@@ -258,7 +257,7 @@ pub(super) struct Link {
     pub(super) reads_since_miss: AtomicU64,
     /// The number of handshakes that have reached another server process than the previous session.
     pub(super) server_changes: AtomicU64,
-    /// The capacity of each session's write cache.
+    /// The capacity of each session's cache.
     pub(super) cache_bytes: usize,
     /// Held during a handshake, so that concurrent callers share one handshake.
     pub(super) state: tokio::sync::Mutex<ReconnectState>,
@@ -504,7 +503,7 @@ impl Link {
         let epoch = state.sentinel.epoch;
         let fencing_token = state.sentinel.fencing_token;
         let highest_commits = state.highest_commits.clone();
-        let cache = Arc::new(Mutex::new(WriteCache::new(self.cache_bytes)));
+        let cache = Arc::new(Mutex::new(SessionCache::new(self.cache_bytes)));
         let watch = if state.server.has_reliable_watch() { Watch::Off } else { Watch::Unavailable };
         let watch = Arc::new(Mutex::new(watch));
         Ok((

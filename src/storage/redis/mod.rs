@@ -15,8 +15,9 @@
 //! | `audit` | the detection of evicted records |
 //! | `memory`, `disk` | the server's memory, and the free space of a local server |
 //! | `scripts` | the key layout and the Lua scripts |
-//! | `write`, `write_cache` | the write path |
-//! | `headers` | reads that do not need the values |
+//! | `write` | the write path |
+//! | `session_cache` | the records that need not be read from the server |
+//! | `headers` | scans that do not need the values |
 //! | `failure` | the classification of errors |
 //!
 //! The background task that the `redis` crate spawns for each connection is not managed by the engine's `Env`. That
@@ -35,8 +36,8 @@ mod open;
 mod scripts;
 mod sentinel;
 mod server;
+mod session_cache;
 mod write;
-mod write_cache;
 
 #[cfg(test)]
 mod fault_tests;
@@ -52,6 +53,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dynamomini_common::env::{Env, StopOnDrop};
 use dynamomini_model::capacity::{Resource, ResourceUsage};
+use dynamomini_model::record;
 use dynamomini_model::types::{Bucket, Epoch, Partitions};
 use futures_util::future::join;
 use tokio::time::MissedTickBehavior;
@@ -135,12 +137,12 @@ impl Redis {
     /// Returns the records if all of them are cached. This does not verify that the server still has them. The next
     /// write verifies that, and so does a call to [`Redis::get_many`] with no keys.
     pub(super) fn get_cached(&self, storage_keys: &[StorageKey]) -> Option<Vec<StoredValue>> {
-        self.link.get_cached(storage_keys)
+        self.link.with_cache(|cache| storage_keys.iter().map(|storage_key| cache.find(storage_key)).collect())
     }
 
     /// Returns the size of a large record whose header is cached, and zero for any other record.
     pub(super) fn record_bytes(&self, storage_key: &StorageKey) -> usize {
-        self.link.current_session().map_or(0, |session| session.cache().value_bytes(storage_key))
+        self.link.with_cache(|cache| Some(cache.value_bytes(storage_key))).unwrap_or(0)
     }
 
     /// Asks the server for the sizes of records. They are only estimates, so the sentinel is not checked.
@@ -154,7 +156,7 @@ impl Redis {
 
     /// Returns the size of the largest record whose header this session has cached.
     pub(super) fn largest_record_bytes(&self) -> usize {
-        self.link.current_session().map_or(0, |session| session.cache().largest_value_bytes())
+        self.link.with_cache(|cache| Some(cache.largest_value_bytes())).unwrap_or(0)
     }
 
     /// Returns the arguments of a `redis-cli` command that reads a record.
@@ -218,11 +220,9 @@ impl Redis {
         Ok(self.link.get_many(&keys).await?.iter().any(|stored| stored.value.is_some()))
     }
 
-    pub(super) async fn get_headers(
-        &self,
-        storage_keys: &[StorageKey],
-    ) -> Result<Vec<Option<StoredValue>>, StoreError> {
-        self.link.get_headers(storage_keys).await
+    /// Returns the cached header of a large record. See [`Self::get_cached`].
+    pub(super) fn get_header(&self, storage_key: &StorageKey) -> Option<StoredValue> {
+        self.link.with_cache(|cache| cache.find_header(storage_key)).filter(|header| header.is_checked)
     }
 
     pub(super) async fn scan(&self, range: ScanRange) -> Result<ScanPage, StoreError> {
@@ -248,7 +248,10 @@ impl Redis {
             session.cache().clear();
             self.link.scripts.drop_bucket(session.guard(), bucket)
         };
-        Ok(self.link.run_guarded(None, true, command, |parts| scripts::read_number(parts.first()?)).await?.1)
+        let parse = |parts: Vec<redis::Value>| scripts::read_number(parts.first()?);
+        let (session, deleted) = self.link.run_guarded(None, true, command, parse).await?;
+        session.cache().end_write(&[], false);
+        Ok(deleted)
     }
 
     pub(super) async fn flush(&self) -> Result<(), StoreError> {
@@ -338,9 +341,9 @@ impl Link {
             }
 
             let min_commits = session.highest_commits();
-            let cached = {
+            let (since, cached): (_, Vec<_>) = {
                 let cache = session.cache();
-                storage_keys.iter().map(|storage_key| cache.find(storage_key)).collect::<Vec<_>>()
+                (cache.begin_read(), storage_keys.iter().map(|storage_key| cache.find(storage_key)).collect())
             };
             let uncached = storage_keys
                 .iter()
@@ -373,10 +376,17 @@ impl Link {
                 self.observe_commits(&session, meta.commits)
                     .map_err(|failure| self.handle_failure(&session, failure))?;
                 let mut values = values.into_iter();
-                let value = |cached: Option<StoredValue>| {
-                    cached.or_else(|| scripts::read_bytes(values.next()?).map(StoredValue::from))
+                let value = |(storage_key, cached): (&StorageKey, Option<StoredValue>)| {
+                    cached.or_else(|| {
+                        let stored = self.validate(storage_key, scripts::read_bytes(values.next()?)?);
+                        // The repair of a corrupt record must not depend on the cache.
+                        if stored.is_checked || stored.value.is_none() {
+                            session.cache().fill(since, storage_key, &stored);
+                        }
+                        Some(stored)
+                    })
                 };
-                let values: Option<Vec<_>> = cached.into_iter().map(value).collect();
+                let values: Option<Vec<_>> = storage_keys.iter().zip(cached).map(value).collect();
                 return values.ok_or_else(|| self.handle_failure(&session, Failure::malformed()));
             }
             self.end_session(&session);
@@ -386,6 +396,12 @@ impl Link {
              flushes this database"
                 .to_owned(),
         ))
+    }
+
+    /// Marks a value as checked if it is an intact record.
+    fn validate(&self, storage_key: &StorageKey, value: Option<Bytes>) -> StoredValue {
+        let is_checked = value.as_ref().is_some_and(|value| record::check(&self.hash, &storage_key.key, value).is_ok());
+        StoredValue { value, is_checked, is_header: false }
     }
 
     /// Runs a script that checks the sentinel, and returns its result and the session. If the session is stale, the

@@ -7,7 +7,7 @@
 //! A bucket's *header hash* holds the [headers](super::headers) of its large records. The scripts derive its name from
 //! that of the bucket's hash, so that it costs a small write nothing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use dynamomini_model::key_range::KeyRange;
@@ -18,7 +18,7 @@ use redis::{Cmd, Pipeline, Script, Value};
 use crate::{KeyListing, Mutation, ScanPage, ScanRange, StorageKey};
 
 /// The size up to which a record is stored without a separate header. This is part of the stored format.
-const SMALL_RECORD_MAX: usize = 1024;
+const SMALL_RECORD_MAX: usize = 4096;
 /// The suffix that turns the name of a bucket's hash into the name of its header hash.
 const HEADERS_SUFFIX: &str = ":headers";
 
@@ -66,7 +66,7 @@ return {0, redis.call('HINCRBY', KEYS[1], 'seq', 1)}
 const SCAN: &str = r"
 if (string.match(redis.call('INFO', 'stats'), '\nevicted_keys:(%d+)') or '0') ~= ARGV[6] then return {1} end
 local remaining, size_max = tonumber(ARGV[3]), tonumber(ARGV[4])
-local accepts_headers = ARGV[5] == '1' and redis.call('HGET', KEYS[1], 'headers_id') == ARGV[1]
+local accepts_headers = ARGV[5] == '1' and redis.call('HGET', KEYS[1], 'headers_id') == ARGV[1] .. small_max
 local items, unread, size, more = {}, {}, 0, 0
 for at = 7, #ARGV, 2 do
   for _, name in ipairs(redis.call('ZRANGEBYLEX', KEYS[3], ARGV[at], ARGV[at + 1], 'LIMIT', 0, remaining + 1)) do
@@ -126,16 +126,18 @@ return {0, redis.call('HINCRBY', KEYS[1], 'seq', 1), gone}
 /// must have no sentinel. Also raises the write count above both its old value and `ARGV[3]`. The `HDEL` lets the script
 /// run on a server that has reached its `maxmemory`, which Redis enforces only until a script's first write.
 ///
-/// The field `headers_id` is a copy of the sentinel. If the two differ, a release that does not maintain the header hashes
-/// has used the database, so they are dropped. `ARGV[4]` is the common prefix of their names, and `ARGV[5]` their number.
+/// The field `headers_id` is a copy of the sentinel, followed by [`SMALL_RECORD_MAX`]. Without that suffix, the header hashes
+/// cover all records above 1 KiB, and are valid too. With any other value, a release that does not maintain them has used
+/// the database, so they are dropped. `ARGV[4]` is the common prefix of their names, and `ARGV[5]` their number.
 const CLAIM: &str = r"
 if (redis.call('HGET', KEYS[1], 'id') or '') ~= ARGV[1] then return {1} end
 local seq = math.max(tonumber(redis.call('HGET', KEYS[1], 'seq') or '0'), tonumber(ARGV[3])) + 1
 redis.call('HDEL', KEYS[1], '')
-if redis.call('HGET', KEYS[1], 'headers_id') ~= ARGV[1] then
+local headers_id = redis.call('HGET', KEYS[1], 'headers_id')
+if headers_id ~= ARGV[1] .. small_max and headers_id ~= ARGV[1] then
   for bucket = 0, tonumber(ARGV[5]) - 1 do redis.call('UNLINK', ARGV[4] .. bucket .. headers_suffix) end
 end
-redis.call('HSET', KEYS[1], 'id', ARGV[2], 'headers_id', ARGV[2], 'seq', string.format('%.0f', seq))
+redis.call('HSET', KEYS[1], 'id', ARGV[2], 'headers_id', ARGV[2] .. small_max, 'seq', string.format('%.0f', seq))
 return {0, seq}
 ";
 
@@ -194,6 +196,14 @@ pub(super) struct Guard<'a> {
     pub(super) sentinel: &'a str,
     /// The lowest acceptable write count.
     pub(super) min_commits: u64,
+}
+
+/// The records that a transaction stores.
+#[derive(Debug, Default)]
+pub(super) struct Puts<'a> {
+    pub(super) records: Vec<(&'a StorageKey, &'a Bytes)>,
+    /// Those of their keys that do not exist yet.
+    pub(super) new_keys: BTreeSet<&'a StorageKey>,
 }
 
 /// The response of a guarded script.
@@ -348,7 +358,7 @@ impl Scripts {
     pub(super) fn get_many<'a>(&self, storage_keys: impl Iterator<Item = &'a StorageKey>) -> Pipeline {
         let mut pipeline = redis::pipe();
         for storage_key in storage_keys {
-            pipeline.cmd("HGET").arg(self.hash_key(storage_key.bucket)).arg(&storage_key.key[..]);
+            pipeline.add_command(command([b"HGET", self.hash_key(storage_key.bucket).as_bytes(), &storage_key.key]));
         }
         pipeline.add_command(self.meta());
         pipeline
@@ -370,31 +380,33 @@ impl Scripts {
         cmd
     }
 
-    /// Overwrites an existing record.
-    pub(super) fn replace(&self, storage_key: &StorageKey, value: &[u8]) -> Cmd {
-        let mut cmd = Cmd::with_capacity(4, self.prefix.len() + storage_key.key.len() + value.len() + 16);
-        cmd.arg("HSET").arg(self.hash_key(storage_key.bucket)).arg(&storage_key.key[..]).arg(value);
-        cmd
-    }
-
-    /// Stores the header of a record, if the record is large.
-    pub(super) fn replace_header(&self, storage_key: &StorageKey, value: &[u8]) -> Option<Cmd> {
-        let header = stored_header(storage_key.bucket, value)?;
-        let mut cmd = redis::cmd("HSET");
-        cmd.arg(self.hash_key(storage_key.bucket) + HEADERS_SUFFIX).arg(&storage_key.key[..]).arg(header);
-        Some(cmd)
-    }
-
-    /// Builds a pipeline that runs `commands` atomically, provided that the meta hash has not changed since this
-    /// connection last sent `WATCH` for it. The pipeline then watches the meta hash again and reads it.
-    pub(super) fn transaction(&self, commands: Vec<Cmd>) -> Pipeline {
-        let mut pipeline = Pipeline::with_capacity(commands.len() + 5);
+    /// Builds a pipeline that stores records atomically, provided that the meta hash has not changed since this connection
+    /// last sent `WATCH` for it. The pipeline then watches the meta hash again and reads it.
+    pub(super) fn transaction(&self, Puts { records, new_keys }: &Puts<'_>) -> Pipeline {
+        let mut pipeline = Pipeline::with_capacity(records.len() + new_keys.len() + 6);
         pipeline.cmd("MULTI");
-        let writes = !commands.is_empty();
-        for command in commands {
-            pipeline.add_command(command);
+        for (storage_key, value) in records {
+            pipeline.add_command(command([
+                b"HSET",
+                self.hash_key(storage_key.bucket).as_bytes(),
+                &storage_key.key,
+                value,
+            ]));
         }
-        if writes {
+        for (storage_key, value) in records {
+            if let Some(header) = stored_header(storage_key.bucket, value) {
+                let headers = self.hash_key(storage_key.bucket) + HEADERS_SUFFIX;
+                pipeline.add_command(command([b"HSET", headers.as_bytes(), &storage_key.key, header]));
+            }
+        }
+        for storage_key in new_keys {
+            let sorted_set = self.sorted_set_key(storage_key.bucket);
+            pipeline.add_command(command([b"ZADD", sorted_set.as_bytes(), b"0", &storage_key.key]));
+        }
+        if !new_keys.is_empty() {
+            pipeline.cmd("HINCRBY").arg(&self.meta).arg("keys").arg(new_keys.len());
+        }
+        if !records.is_empty() {
             pipeline.cmd("HINCRBY").arg(&self.meta).arg("seq").arg(1);
         }
 
@@ -450,6 +462,15 @@ fn upper_bound(keys: &KeyRange) -> Vec<u8> {
 /// Returns the complete text of a script, which starts with the shared constants.
 fn source(guard: &str, body: &str) -> String {
     format!("local small_max, headers_suffix = {SMALL_RECORD_MAX}, '{HEADERS_SUFFIX}'{guard}{body}")
+}
+
+/// Builds a command without growing its buffers.
+fn command<const N: usize>(arguments: [&[u8]; N]) -> Cmd {
+    let mut cmd = Cmd::with_capacity(N, arguments.iter().map(|argument| argument.len()).sum());
+    for argument in arguments {
+        cmd.arg(argument);
+    }
+    cmd
 }
 
 fn evalsha(script: &Script, keys: usize) -> Cmd {

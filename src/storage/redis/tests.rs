@@ -12,7 +12,7 @@ use futures_util::FutureExt;
 use crate::contract::{delete, eventually, get, identity, put, record_with_siblings, storage_key};
 use crate::redis::Redis;
 use crate::redis::link::ServerSession;
-use crate::redis::scripts::{Reply, read_page, read_reply, read_transaction};
+use crate::redis::scripts::{Puts, Reply, read_page, read_reply, read_transaction};
 use crate::redis::test_server::{TestServer, free_port, open};
 use crate::{
     Engine, Health, Mutation, OpenError, RedisConfig, RedisTlsIdentity, ScanFilter, ScanKeys, ScanPage, ScanRange,
@@ -354,7 +354,8 @@ async fn abandoned_transaction_is_fenced_and_not_cached() {
     let (engine, epoch) = open_with_transactions(&server).await;
     let link = &inner(&engine).link;
     let mut old = link.session().await.unwrap();
-    let late = link.scripts.transaction(vec![link.scripts.replace(&storage_key(1, "a"), b"late")]);
+    let (key, value) = (storage_key(1, "a"), "late".into());
+    let late = link.scripts.transaction(&Puts { records: vec![(&key, &value)], ..Puts::default() });
     link.end_session(&old);
     engine.write(epoch, vec![put(1, "a", "newer")]).await.unwrap();
     let response = late.query_async(&mut old.connection).await.unwrap();
@@ -401,7 +402,7 @@ async fn scan_digests(engine: &Engine) -> (Vec<Option<u64>>, usize) {
 async fn scan_of_headers_reads_no_large_value() {
     let Some(server) = TestServer::start(&[]).await else { return };
     let mut engine = server.open().await;
-    for value_bytes in [2_000, 50_000, 500_000] {
+    for value_bytes in [5_000, 50_000, 500_000] {
         // After the restart, the first write is a script, and the second one is a transaction.
         for uses_transaction in [false, true] {
             let record = record_with_siblings(b"k", 1, value_bytes + usize::from(uses_transaction));
@@ -417,7 +418,7 @@ async fn scan_of_headers_reads_no_large_value() {
 
     // The scan does not notice that a large value is gone, so it cannot have read that value.
     let expected = scan_digests(&engine).await;
-    server.command(&format!("HSET dm:h:1 a {}", "x".repeat(2_000))).await.unwrap();
+    server.command(&format!("HSET dm:h:1 a {}", "x".repeat(5_000))).await.unwrap();
     assert_eq!(scan_digests(&engine).await, expected);
 
     let small = record_with_siblings(b"k", 1, 10);
@@ -438,7 +439,7 @@ async fn headers_are_rebuilt_after_an_older_release() {
     // A writer that keeps no headers replaces a record and the sentinel, but neither the header nor the copy of the sentinel.
     let link = &inner(&engine).link;
     let mut connection = link.session().await.unwrap().connection;
-    link.scripts.replace(&storage_key(1, "a"), &new).exec_async(&mut connection).await.unwrap();
+    redis::cmd("HSET").arg("dm:h:1").arg("a").arg(&new[..]).exec_async(&mut connection).await.unwrap();
     server.command("HSET dm:meta headers_id earlier").await.unwrap();
 
     // The outdated header is ignored even before the node has claimed the database again.
@@ -470,7 +471,7 @@ async fn headers_of_large_records_are_cached() {
     let engine = server.open().await;
     let batch = vec![put(1, "a", &old), put(1, "b", &old), put(1, "c", &old)];
     engine.write_checked(engine.epoch(), batch, Vec::new(), true, None).await.unwrap();
-    let header = engine.get_headers(&[storage_key(1, "a")]).await.unwrap().remove(0).unwrap();
+    let header = engine.get_header(&storage_key(1, "a")).unwrap();
     assert_eq!(header.value.as_deref(), record::without_large_values(&old));
     assert_eq!(engine.bytes_to_read(&storage_key(1, "a")), 50_000);
     assert_eq!(engine.bytes_to_scan(Bucket(1), ScanKeys::new(b"", None), (10, 1_000)), Ok(51_000));
@@ -478,10 +479,60 @@ async fn headers_of_large_records_are_cached() {
     let batch = vec![put(1, "a", &new), put(1, "b", &new), put(1, "b", &small), delete(1, "c")];
     engine.write_checked(engine.epoch(), batch, Vec::new(), true, None).await.unwrap();
     assert_eq!(scan_digests(&engine).await.0, [record::digest(&new), record::digest(&small)]);
-    assert_eq!(engine.get_headers(&[storage_key(1, "b"), storage_key(1, "c")]).await.unwrap(), [None, None]);
+    assert_eq!(["b", "c"].map(|key| engine.get_header(&storage_key(1, key))), [None, None]);
 
     server.command("FLUSHALL").await.unwrap();
-    assert_eq!(engine.get_headers(&[storage_key(1, "a")]).await, Err(StoreError::EpochChanged));
+    assert_eq!(engine.get_many(&[]).await, Err(StoreError::EpochChanged));
+    assert_eq!(engine.get_header(&storage_key(1, "a")), None);
+}
+
+#[tokio::test]
+async fn headers_of_records_above_one_kib_are_kept() {
+    let Some(server) = TestServer::start(&[]).await else { return };
+    let engine = server.open().await;
+    engine.write(engine.epoch(), vec![put(1, "a", record_with_siblings(b"k", 1, 50_000))]).await.unwrap();
+    engine.close().await.unwrap();
+    let sentinel = async |field| server.command(&format!("HGET dm:meta {field}")).await.unwrap();
+    assert_ne!(sentinel("headers_id").await, sentinel("id").await, "release 0.5.0 would trust the headers");
+
+    let copy_sentinel = "redis.call('HSET','dm:meta','headers_id',redis.call('HGET','dm:meta','id'))";
+    server.command(&format!("EVAL {copy_sentinel} 0")).await.unwrap();
+    let (_, bytes) = scan_digests(&server.open().await).await;
+    assert!(bytes < 200, "the server read {bytes} bytes");
+}
+
+#[tokio::test]
+async fn reads_cache_intact_records_and_missing_keys() {
+    let Some(server) = TestServer::start(&[]).await else { return };
+    let engine = server.open().await;
+    let state = record::decode_checked(&record_with_siblings(b"k", 1, 10)).unwrap();
+    let intact = record::encode(&inner(&engine).link.hash, b"intact", &state);
+    engine.write(engine.epoch(), vec![put(1, "intact", &intact), put(1, "corrupt", &intact)]).await.unwrap();
+    engine.close().await.unwrap();
+
+    let engine = server.open().await;
+    let keys = ["intact", "corrupt", "missing"].map(|key| storage_key(1, key));
+    let stored = engine.get_stored(&keys).await.unwrap();
+    assert_eq!(stored.iter().map(|stored| stored.is_checked).collect::<Vec<_>>(), [true, false, false]);
+    let cached = keys.map(|key| engine.get_one_cached(&key));
+    assert_eq!(cached, [Some(stored[0].clone()), None, Some(stored[2].clone())]);
+}
+
+#[tokio::test]
+async fn new_keys_are_inserted_without_a_script() {
+    let Some(server) = TestServer::start(&[]).await else { return };
+    let (engine, epoch) = open_with_transactions(&server).await;
+    engine.get_many(&[storage_key(1, "b"), storage_key(2, "c")]).await.unwrap();
+    let batch = vec![put(1, "b", "1"), put(1, "a", "2"), put(2, "c", "3"), put(1, "b", "4")];
+    engine.write(epoch, batch).await.unwrap();
+    assert!(inner(&engine).link.uses_transactions());
+    engine.close().await.unwrap();
+
+    // The audit would renew the epoch if a sorted set or the record count were wrong.
+    let engine = server.open().await;
+    assert_eq!((engine.size().await.unwrap().keys, engine.epoch()), (3, epoch));
+    let page = engine.scan(Bucket(1), b"", None, 10, 1000).await.unwrap();
+    assert_eq!(page.items, [("a".into(), "2".into()), ("b".into(), "4".into())]);
 }
 
 #[tokio::test]

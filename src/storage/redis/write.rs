@@ -1,24 +1,27 @@
-//! The write path. A batch normally runs as a Lua script. A batch that only overwrites cached records runs as a `MULTI`
-//! transaction instead.
+//! The write path. A batch of puts runs as a `MULTI` transaction if the cache knows which of its keys are new. That is the
+//! usual case, because the caller has just read them. Any other batch runs as a Lua script.
 //!
 //! Scripts are expensive for the server, because Lua hashes every byte of their arguments. A transaction cannot check
 //! the sentinel as a script does, so it relies on `WATCH`. After each transaction the engine watches the meta hash (the
 //! Redis hash that holds the sentinel) and verifies its contents. The server then runs the next transaction only if the
 //! meta hash has not changed in the meantime.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use dynamomini_model::types::Epoch;
 use parking_lot::MutexGuard;
-use redis::{Cmd, Value};
+use redis::Value;
 
 use crate::redis::failure::Failure;
 use crate::redis::link::{Link, ServerSession, Watch};
 use crate::redis::scripts;
-use crate::redis::write_cache::WriteCache;
-use crate::{Mutation, StorageKey, StoreError, StoredValue};
+use crate::redis::scripts::Puts;
+use crate::redis::session_cache::SessionCache;
+use crate::{Mutation, StorageKey, StoreError};
 
 impl ServerSession {
-    pub(super) fn cache(&self) -> MutexGuard<'_, WriteCache> {
+    pub(super) fn cache(&self) -> MutexGuard<'_, SessionCache> {
         self.cache.lock()
     }
 
@@ -29,7 +32,7 @@ impl ServerSession {
     /// Invalidates the cache entries of a batch that is about to be sent, because its outcome is unknown until the
     /// response arrives.
     pub(super) fn begin_write(&self, batch: &[Mutation]) {
-        self.cache().invalidate(batch);
+        self.cache().begin_write(batch);
         self.stop_watching();
     }
 
@@ -43,11 +46,10 @@ impl ServerSession {
 }
 
 impl Link {
-    /// Returns the records if all of them are in the session's write cache.
-    pub(super) fn get_cached(&self, storage_keys: &[StorageKey]) -> Option<Vec<StoredValue>> {
-        let session = self.current_session().filter(|session| session.epoch == self.epoch())?;
-        let cache = session.cache();
-        storage_keys.iter().map(|storage_key| cache.find(storage_key)).collect()
+    /// Looks something up in the cache of the current session.
+    pub(super) fn with_cache<T>(&self, find: impl FnOnce(&SessionCache) -> Option<T>) -> Option<T> {
+        let cache = self.session.lock().as_ref().filter(|session| session.epoch == self.epoch())?.cache.clone();
+        find(&cache.lock())
     }
 
     /// Returns whether the last write used a transaction.
@@ -74,7 +76,7 @@ impl Link {
             self.scripts.write(session.guard(), batch)
         };
         let (session, ()) = self.run_guarded(epoch, true, command, |_| Some(())).await?;
-        session.cache().insert(batch, is_checked);
+        session.cache().end_write(batch, is_checked);
         Ok(())
     }
 
@@ -87,32 +89,27 @@ impl Link {
     ) -> Result<bool, StoreError> {
         let is_usable = |session: &ServerSession| session.writable && Some(session.epoch) == epoch;
         let Some(mut session) = self.current_session().filter(is_usable) else { return Ok(false) };
-        if !session.cache().is_overwritten_by(batch) || !self.ensure_watching(&mut session).await {
+        let Some(puts) = known_puts(&session.cache(), batch) else { return Ok(false) };
+        if !self.ensure_watching(&mut session).await {
             return Ok(false);
         }
 
         let _call = self.monitor.begin();
-        let puts = batch.iter().filter_map(|mutation| match mutation {
-            Mutation::Put { slot: storage_key, value } => Some((storage_key, value)),
-            Mutation::Delete { .. } => None,
-        });
-
         session.begin_write(batch);
-        let records = puts.clone().map(|(storage_key, value)| self.scripts.replace(storage_key, value));
-        let headers = puts.clone().filter_map(|(storage_key, value)| self.scripts.replace_header(storage_key, value));
-        let replacing = records.chain(headers).collect();
         let added =
-            self.transact(&mut session, replacing).await.map_err(|failure| self.handle_failure(&session, failure))?;
+            self.transact(&mut session, &puts).await.map_err(|failure| self.handle_failure(&session, failure))?;
         let Some(added) = added else { return Ok(false) };
 
-        // If `HSET` added a new field, another Redis client must have removed the record. The record's entry in the
-        // sorted set may be gone too, so reinsert the record.
-        let missed: Vec<(&StorageKey, &Bytes)> =
-            puts.zip(added).filter_map(|(put, is_new)| is_new.then_some(put)).collect();
+        // If `HSET` added a field unexpectedly, another Redis client must have removed the record. The record's entry in
+        // the sorted set may be gone too, so reinsert the record.
+        let is_missed = |((storage_key, _), is_added): &(&(&StorageKey, &Bytes), bool)| {
+            *is_added && !puts.new_keys.contains(storage_key)
+        };
+        let missed: Vec<_> = puts.records.iter().zip(added).filter(is_missed).map(|(put, _)| *put).collect();
         if !missed.is_empty() {
             self.reinsert(epoch, &missed).await?;
         }
-        session.cache().insert(batch, is_checked);
+        session.cache().end_write(batch, is_checked);
         Ok(true)
     }
 
@@ -137,7 +134,7 @@ impl Link {
     /// sentinel, which a transaction requires.
     async fn ensure_watching(&self, session: &mut ServerSession) -> bool {
         let watch = *session.watch();
-        if watch == Watch::Off && self.transact(session, Vec::new()).await.is_err() {
+        if watch == Watch::Off && self.transact(session, &Puts::default()).await.is_err() {
             // The error can be ignored here. The caller falls back to the script, which reports the error if it
             // persists.
             *session.watch() = Watch::Unavailable;
@@ -145,13 +142,13 @@ impl Link {
         *session.watch() == Watch::On
     }
 
-    /// Runs `commands` in a transaction if the watched meta hash is unchanged, and then watches the hash again. Returns
-    /// one flag per command, which is true if the command added a new field. Returns `None` if the transaction was
-    /// aborted.
-    async fn transact(&self, session: &mut ServerSession, commands: Vec<Cmd>) -> Result<Option<Vec<bool>>, Failure> {
+    /// Stores records in a transaction if the watched meta hash is unchanged, and then watches the hash again. Returns
+    /// flags that start with one for each record, which is true if the record was new. Returns `None` if the transaction
+    /// was aborted.
+    async fn transact(&self, session: &mut ServerSession, puts: &Puts<'_>) -> Result<Option<Vec<bool>>, Failure> {
         session.stop_watching();
         let min_commits = session.highest_commits();
-        let pipeline = self.scripts.transaction(commands);
+        let pipeline = self.scripts.transaction(puts);
         let response: Result<Vec<Value>, _> = pipeline.query_async(&mut session.connection).await;
         let response = response.map_err(|error| Failure::of(&error))?;
         let (added, meta) = scripts::read_transaction(response).ok_or_else(Failure::malformed)?;
@@ -162,4 +159,18 @@ impl Link {
         }
         Ok(added)
     }
+}
+
+/// Returns the puts of a batch, unless it is empty, has a delete, or has a key that may or may not exist.
+fn known_puts<'a>(cache: &SessionCache, batch: &'a [Mutation]) -> Option<Puts<'a>> {
+    let mut records = Vec::with_capacity(batch.len());
+    let mut new_keys = BTreeSet::new();
+    for mutation in batch {
+        let Mutation::Put { slot: storage_key, value } = mutation else { return None };
+        if !cache.exists(storage_key)? {
+            new_keys.insert(storage_key);
+        }
+        records.push((storage_key, value));
+    }
+    (!records.is_empty()).then_some(Puts { records, new_keys })
 }

@@ -48,6 +48,22 @@ fn growth(dimension: Dimension, usual: &Counts, multiplied: &Counts) -> Vec<Stri
     grown
 }
 
+/// Returns the lowest counts of all samples, but the second lowest peak. The peak is the net growth of a node's heap, so
+/// it is too low if periodic work happens to free memory during the sample.
+async fn usual_counts(fixture: &Fixture, case: &Case) -> Counts {
+    let mut samples: BTreeMap<Metric, Vec<u64>> = BTreeMap::new();
+    for _ in 0..SAMPLES {
+        for (metric, count) in measure(fixture, case).await {
+            samples.entry(metric).or_default().push(count);
+        }
+    }
+    let usual = |(metric, mut counts): (Metric, Vec<u64>)| {
+        counts.sort_unstable();
+        (metric, counts[usize::from(metric == Metric::PeakBytes)])
+    };
+    samples.into_iter().map(usual).collect()
+}
+
 /// Returns the lowest counts of all samples. Stops early if they are low enough, because more samples cannot raise them.
 async fn lowest_counts(fixture: &Fixture, case: &Case, is_low_enough: impl Fn(&Counts) -> bool) -> Counts {
     let mut lowest = measure(fixture, case).await;
@@ -68,7 +84,7 @@ fn find_failures(kind: Kind, cases: Vec<Case>, dimensions: &[Dimension]) -> BTre
         let fixture = Fixture::start(simulation, kind, None).await;
         let mut baseline = Vec::new();
         for case in cases {
-            let counts = lowest_counts(&fixture, &case, |_| false).await;
+            let counts = usual_counts(&fixture, &case).await;
             println!("{kind:?} {}: {counts:?}", case.name);
             baseline.push((case, counts));
         }

@@ -8,6 +8,7 @@ use dynamomini::client::{Client, Found, PutOptions, ScanOptions};
 use dynamomini::types::Namespace;
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
+use dynamomini_common::meter::Value;
 use dynamomini_resp::{Mode, Settings};
 use dynamomini_storage::{Durability, Mutation, StorageKey};
 use tokio::time::{Instant, sleep};
@@ -102,7 +103,7 @@ fn listings_neither_read_nor_send_values() {
     }
 }
 
-/// Each `SCAN` reads some keys beyond those that it returns, and passes over the dead keys between them.
+/// Each `SCAN` of a sparse namespace reads some partitions ahead.
 #[test]
 fn small_scans_visit_each_partition_about_twice() {
     simulate(2, 0.0, |simulation| async move {
@@ -127,6 +128,84 @@ fn small_scans_visit_each_partition_about_twice() {
         let in_steps = sent() - before;
         println!("one pass sent {one_pass} bytes, and the steps {in_steps}");
         assert!(in_steps < 3 * one_pass, "one pass sent {one_pass} bytes, and the steps {in_steps}");
+    });
+}
+
+/// The steps of a `SCAN` end with their buckets, so none of them reads a key that it does not return.
+#[test]
+fn small_scans_read_each_key_once() {
+    simulate(2, 0.0, |simulation| async move {
+        let cluster = start(simulation, Kind::Ordinary).await;
+        let buckets = cluster.info.partitions.count();
+        let mut redis = cluster.listeners.connection(1);
+        run_all(&mut redis, (0..40 * buckets).map(|key| format!("SET {key} v"))).await;
+
+        let before = cluster.counter(1, "scans").await;
+        let mut cursor = "0".to_owned();
+        loop {
+            let Reply::Array(reply) = redis.call(&format!("SCAN {cursor}")).await else { panic!("SCAN failed") };
+            cursor = reply[0].to_string().replace('"', "");
+            if cursor == "0" {
+                break;
+            }
+        }
+        assert_eq!(cluster.counter(1, "scans").await - before, u64::from(buckets));
+    });
+}
+
+/// Returns the number of pages that the nodes have read from their stores.
+async fn pages_read(cluster: &Cluster) -> u64 {
+    let mut pages = 0;
+    for node in 1..=3 {
+        let families = cluster.node(node).observer().metrics().await;
+        let calls = families.iter().find(|family| family.name == "dynamomini_storage_duration_seconds").unwrap();
+        for sample in calls.samples.iter().filter(|sample| sample.labels == [("call", "scan".to_owned())]) {
+            let Value::Durations(durations) = &sample.value else { panic!("{sample:?}") };
+            pages += durations.count();
+        }
+    }
+    pages
+}
+
+#[test]
+fn listings_do_not_read_the_tombstones_of_a_flush() {
+    simulate(5, 0.0, |simulation| async move {
+        let cluster = start(simulation, Kind::Ordinary).await;
+        let mut redis = cluster.listeners.connection(1);
+        run_all(&mut redis, (0..500).map(|key| format!("SET {key} v"))).await;
+        run_all(&mut redis, ["FLUSHDB".to_owned(), "DBSIZE".to_owned()].into_iter()).await;
+
+        let before = pages_read(&cluster).await;
+        assert_eq!(redis.call("KEYS *").await, Reply::Array(Vec::new()));
+        assert_eq!(pages_read(&cluster).await - before, 0);
+
+        run_all(&mut redis, std::iter::once("SET 7 v".to_owned())).await;
+        assert_eq!(redis.call("KEYS *").await.to_string(), r#"["7"]"#);
+        assert_eq!(pages_read(&cluster).await - before, 2, "one partition is read from two replicas");
+    });
+}
+
+/// A replica that has missed a flush lists keys of which the other replica has only tombstones.
+#[test]
+fn stale_replica_does_not_revive_flushed_keys() {
+    simulate(5, 0.0, |simulation| async move {
+        let cluster = start(simulation, Kind::Ordinary).await;
+        let mut redis = cluster.listeners.connection(2);
+        run_all(&mut redis, (0..50).map(|key| format!("SET {key} v"))).await;
+        cluster.isolate(1, true);
+        sleep(Duration::from_secs(10)).await;
+        run_all(&mut redis, ["FLUSHDB".to_owned(), "DBSIZE".to_owned()].into_iter()).await;
+
+        cluster.isolate(1, false);
+        let mut stale = cluster.listeners.connection(1);
+        let keys = loop {
+            let reply = stale.call("KEYS *").await;
+            if !reply.is_error() {
+                break reply;
+            }
+            sleep(Duration::from_millis(10)).await;
+        };
+        assert_eq!(keys, Reply::Array(Vec::new()));
     });
 }
 
@@ -289,8 +368,8 @@ fn listing_does_not_copy_dead_keys() {
         let cluster = start(simulation, Kind::Ordinary).await;
         let mut redis = cluster.listeners.connection(1);
         run_all(&mut redis, std::iter::once("SET live v".to_owned())).await;
-        // A partition without any record is not read at all, so all of them need some from the start.
-        run_all(&mut redis, (0..DEAD_KEYS / 2).map(|key| format!("SET early{key} v PX 500"))).await;
+        // A partition without live keys is not read at all, so all of them need some from the start.
+        run_all(&mut redis, (0..DEAD_KEYS / 2).map(|key| format!("SET early{key} v"))).await;
         sleep(Duration::from_secs(10)).await;
         let before = allocations(&cluster, &mut redis, "KEYS *").await;
         run_all(&mut redis, (0..DEAD_KEYS).map(|key| format!("SET {key} v PX 500"))).await;

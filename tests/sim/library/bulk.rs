@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dynamomini::client::{ClientError, GetOptions, PutOptions, ScanOptions};
+use dynamomini::client::{BatchPut, ClientError, GetOptions, PutOptions, ScanOptions};
 use dynamomini_wire::error::ServeError;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup, address};
-use crate::fixtures::library::{all_keys, bytes, three_nodes, with_cluster};
+use crate::fixtures::library::{all_keys, bytes, on_disks, three_nodes, with_cluster};
 use crate::library::batch;
 use crate::network::Conditions;
 use crate::world::simulate;
@@ -111,5 +111,61 @@ fn scan_reads_little_beyond_each_page() {
         let percent = 100 * (sent() - before) / (KEYS * VALUE_BYTES);
         println!("the nodes sent {percent}% of the data");
         assert!(percent < 270, "the nodes sent {percent}% of the data");
+    });
+}
+
+fn writes(round: usize) -> Vec<BatchPut> {
+    (0..300).map(|number| batch(Bytes::from(format!("{round}/{number}")), "v")).collect()
+}
+
+#[test]
+fn batch_keeps_its_coordinator_while_all_nodes_stall() {
+    with_cluster(three_nodes(), async |cluster| {
+        let client = cluster.client(1).await;
+        assert!(client.multi_put(writes(0), PutOptions::default()).await.iter().all(Result::is_ok));
+
+        let before = client.metrics();
+        (1..=3).for_each(|node| cluster.pause(node));
+        let resume = async {
+            sleep(Duration::from_millis(600)).await;
+            for node in 1..=3 {
+                cluster.resume(node);
+                sleep(Duration::from_millis(5)).await;
+            }
+        };
+        let (written, ()) = tokio::join!(client.multi_put(writes(1), PutOptions::default()), resume);
+        assert!(written.iter().all(Result::is_ok));
+        let after = client.metrics();
+        assert_eq!((after.failovers, after.hedges), (before.failovers, before.hedges));
+    });
+}
+
+#[test]
+fn batch_fails_over_when_only_its_node_stalls() {
+    with_cluster(three_nodes(), async |cluster| {
+        let client = cluster.client(1).await;
+        assert!(client.multi_put(writes(0), PutOptions::default()).await.iter().all(Result::is_ok));
+
+        cluster.pause(1);
+        let started = Instant::now();
+        assert!(client.multi_put(writes(1), PutOptions::default()).await.iter().all(Result::is_ok));
+        assert!(client.metrics().failovers > 0);
+        assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
+    });
+}
+
+#[test]
+fn only_one_replica_reads_an_uncached_value() {
+    const VALUE_BYTES: usize = 50_000;
+    let setup = Setup { log_file_bytes: Some(8 << 20), cache_bytes: 0, ..on_disks() };
+    with_cluster(setup, async |cluster| {
+        let client = cluster.pinned(1, 1).await;
+        client.set("key", vec![7; VALUE_BYTES]).await.unwrap();
+        sleep(Duration::from_secs(10)).await;
+
+        let read = || (1..=3).map(|node| cluster.host(node).disk.bytes_read()).sum::<u64>();
+        let before = read();
+        assert!(client.get("key").await.unwrap().exists());
+        assert_eq!((read() - before) / VALUE_BYTES as u64, 1);
     });
 }
