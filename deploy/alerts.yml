@@ -7,7 +7,7 @@ groups:
         expr: up{job="dynamomini"} == 0 or dynamomini_ready == 0
         for: 1m
       - alert: SomethingIsWrong
-        expr: max by (finding) (dynamomini_findings{finding!="redis_limitation"}) > 0
+        expr: max by (finding) (dynamomini_findings{finding!="redis_limitation", finding!="backup_overdue"}) > 0
         for: 5m
         annotations:
           summary: "{{ $labels.finding }}: `dynamomini doctor` shows the affected nodes and the remedy"
@@ -19,6 +19,11 @@ groups:
           severity: info
         annotations:
           summary: "Redis clients tried an unsupported feature: `dynamomini doctor` shows the clients and the remedy"
+      - alert: BackupOverdue
+        expr: max(dynamomini_findings{finding="backup_overdue"}) > 0
+        for: 5m
+        annotations:
+          summary: "The last successful backup is older than its schedule allows: read the log of the backup job"
       - alert: QuorumsNotMet
         expr: rate(dynamomini_requests_total{outcome="quorum_not_met"}[5m]) > 0
         for: 1m

@@ -20,7 +20,7 @@ metadata:
   labels: {app.kubernetes.io/name: dynamomini-admin}
 spec:
   replicas: 1
-  # Only one pod at a time can mount the volume.
+  # Only one host at a time can mount the volume.
   strategy: {type: Recreate}
   selector:
     matchLabels: {app.kubernetes.io/name: dynamomini-admin}

@@ -115,8 +115,8 @@ spec:
       # Disable service links: they would add environment variables that start with DYNAMOMINI_, and the node uses that
       # prefix for its settings.
       enableServiceLinks: false
-      # This period must be longer than the preStop hook plus 2 x timeouts.shutdown_ms, with a margin for closing the
-      # store.
+      # This period must be longer than the preStop hook plus redis.drain_ms plus 2 x timeouts.shutdown_ms, with a
+      # margin for closing the store.
       terminationGracePeriodSeconds: 45
       securityContext:
         runAsNonRoot: true

@@ -108,7 +108,7 @@ pub(super) async fn run(atomic: Arc<AtomicNamespaces>) {
             }
             if !watched.is_flushed {
                 let flushed = atomic.flush(&watched.place.namespace, Instant::now() + STEP_TIMEOUT).await;
-                track("store the changes of a register", &watched.place.namespace, &flushed);
+                track("store the changes of an atomic namespace", &watched.place.namespace, &flushed);
                 watched.is_flushed = flushed.is_ok();
             }
             let deleted = delete_some(&atomic, &watched.place).await;

@@ -108,6 +108,7 @@ async fn run_backup(
     rate_limits.retain(|name, _| namespaces.contains(name));
     quotas.retain(|name, quota| namespaces.contains(name) && *quota != Quota::default());
     let omitted = if scope == Scope::All { configured_elsewhere } else { BTreeSet::new() };
+    let users = client.catalog().await.context("failed to read the users")?.users.active.clone();
     let begun_ms = env.wall_ms();
     let metadata = BackupMetadata {
         atomic: namespaces.iter().filter(|name| view.is_atomic(name)).cloned().collect(),
@@ -122,6 +123,7 @@ async fn run_backup(
         quotas,
         keyspaces,
         redis_databases,
+        users,
     };
 
     let mut interrupt = pin!(interrupt);
@@ -157,7 +159,7 @@ async fn run_backup(
 }
 
 /// Creates the backup directory if necessary, and keeps other processes from writing to it.
-fn lock(dir: &Path) -> anyhow::Result<Lock> {
+pub(super) fn lock(dir: &Path) -> anyhow::Result<Lock> {
     let name = dir.display();
     if is_single_backup(dir) {
         bail!("{name} is a single backup; give the directory that contains it");

@@ -7,6 +7,7 @@ use dynamomini_model::hash::ClusterHash;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::record;
 use dynamomini_model::types::{Bucket, ClusterName, Namespace, NamespacePolicy, Partitions, Quota, RateLimit, Site};
+use dynamomini_placement::catalog::users::User;
 use dynamomini_placement::redis_databases::RedisDatabases;
 use dynamomini_placement::redis_mapping::RedisMapping;
 use dynamomini_wire::blob::Blob;
@@ -76,6 +77,9 @@ pub struct BackupMetadata {
     /// The namespaces of the first Redis databases, starting with database 0. Backups of release 0.5.0 have none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub redis_databases: Vec<Namespace>,
+    /// The Redis users in the catalog, with their password hashes.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub users: BTreeMap<String, User>,
 }
 
 impl BackupMetadata {

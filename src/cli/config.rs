@@ -61,8 +61,10 @@ impl Args {
             Command::Check { skip_ports, flags } => {
                 let checks = if skip_ports { HostChecks::WithoutPorts } else { HostChecks::All };
                 let checked = load_node(&flags.inputs(), checks, now_ms);
-                let warnings = warnings(&checked.merged);
+                let mut warnings = warnings(&checked.merged);
                 let config = checked.into_result()?;
+                let addresses = async { Ok(dynamomini_daemon::check_ip_version(&config).await) };
+                warnings.extend(context.block_on(Some(1), addresses)?);
                 let errors: Vec<String> =
                     dynamomini_daemon::check(&config).iter().map(|error| format!("{error:#}")).collect();
                 if !errors.is_empty() {

@@ -15,7 +15,8 @@ severity, with evidence and a remedy for each. The command then counts the parti
 available, only a quorum available, and no quorum available.
 
 The exit status is 0 if no problem is found. It is 1 if a problem is found, or if none of the nodes responds. Requires \
-an administrator certificate. A warning that the setting doctor.accepted lists does not count as a problem.
+an administrator certificate. A note is not a problem, and neither is a warning that the setting doctor.accepted \
+lists.
 
 Nodes also run these checks themselves. They report the results at the HTTP path /health, in the metric \
 dynamomini_findings and on the status page.
@@ -31,11 +32,11 @@ pub(crate) struct Args {
 
 impl Args {
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let Examination { reports, diagnosis } = self
+        let Examination { reports, diagnosis, .. } = self
             .connect
             .run(context, async |client, config| Ok(collect::examine(&context.env, client, config.timeout).await?))?;
         context.output.print(&object(&reports, &diagnosis), |_| text(&reports, &diagnosis))?;
-        if diagnosis.findings.is_empty() { Ok(()) } else { Err(AlreadyReported.into()) }
+        if diagnosis.is_healthy() { Ok(()) } else { Err(AlreadyReported.into()) }
     }
 }
 
@@ -46,20 +47,19 @@ fn object(reports: &[QueryResult], diagnosis: &Diagnosis) -> Value {
     object
 }
 
-fn text(reports: &[QueryResult], Diagnosis { findings, accepted, availability }: &Diagnosis) -> String {
-    let accepted: String = accepted.iter().map(|finding| format!("accepted risk: {}\n", finding.summary)).collect();
-    if findings.is_empty() {
-        let noun = if reports.len() == 1 { "node" } else { "nodes" };
-        return format!("no problems found ({} {noun} checked)\n{accepted}", reports.len());
-    }
-
+fn text(reports: &[QueryResult], diagnosis: &Diagnosis) -> String {
     let finding = |Finding { severity, summary, evidence, remedy, .. }: &Finding| {
         format!("{}: {summary}\n  evidence: {evidence}\n  remedy: {remedy}\n\n", severity.as_str().to_uppercase())
     };
-    findings
-        .iter()
-        .map(finding)
-        .chain([accepted])
-        .chain(availability.iter().map(|entry| format!("{entry}\n")))
-        .collect()
+    let findings: String = diagnosis.findings.iter().map(finding).collect();
+    let mut remarks: String =
+        diagnosis.accepted.iter().map(|finding| format!("accepted risk: {}\n", finding.summary)).collect();
+    remarks.extend(diagnosis.notes.iter().map(|note| format!("note: {note}\n")));
+    if diagnosis.is_healthy() {
+        let noun = if reports.len() == 1 { "node" } else { "nodes" };
+        return format!("{findings}no problems found ({} {noun} checked)\n{remarks}", reports.len());
+    }
+
+    let availability: String = diagnosis.availability.iter().map(|entry| format!("{entry}\n")).collect();
+    format!("{findings}{remarks}{availability}")
 }

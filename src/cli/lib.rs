@@ -35,6 +35,7 @@ mod namespace;
 mod node;
 mod out_file;
 mod output;
+mod password;
 mod program;
 mod provision;
 mod put;
@@ -52,6 +53,7 @@ mod suggest;
 mod table;
 mod tasks;
 mod top;
+mod user;
 mod versions;
 mod waiting;
 mod watch;
@@ -143,6 +145,8 @@ enum Command {
     Cluster(cluster::Args),
     /// Create, change, list and drop namespaces.
     Namespace(namespace::Args),
+    /// Add and remove Redis users, and change their passwords and grants.
+    User(user::Args),
     /// Show live request rates, latencies and resource usage per node.
     Top(top::Args),
     /// Show or change the log level of running nodes.
@@ -223,7 +227,7 @@ impl Cli {
     /// Returns a [`Failure`] with the message to print and the exit status.
     pub fn run(self) -> Result<(), Failure> {
         let json = self.json;
-        raise_open_file_limit();
+        raise_open_file_limit(dynamomini_common::limits::OPEN_FILES);
         let threads = BlockingThreads::new();
         let context =
             Context { env: Env::new(Arc::new(threads.clone())), output: Output::new(json), verbose: self.verbose };
@@ -245,6 +249,7 @@ impl Cli {
             Command::Members(args) => args.run(&context),
             Command::Cluster(args) => args.run(&context),
             Command::Namespace(args) => args.run(&context),
+            Command::User(args) => args.run(&context),
             Command::Top(args) => args.run(&context),
             Command::LogLevel(args) => args.run(&context),
             Command::Tasks(args) => args.run(&context),

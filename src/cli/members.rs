@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use dynamomini_client::Client;
 use dynamomini_common::meter::quantity::{bytes, latency, span};
+use dynamomini_doctor::NodeState;
 use dynamomini_model::types::NodeName;
 use dynamomini_wire::examine::{LinkReport, ReportScope};
 use dynamomini_wire::gossip::{MemberState, MemberStatus, MembersReport};
@@ -21,10 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Shows the members as one node sees them. Use --node to choose that node.
 
-STATE   alive, suspect (has not answered recent probes; will be declared down unless it responds soon),
-        down (\"failed\" in JSON), or left (shut down gracefully)
-DATA    ownership state: joining (owns no data yet), active, leaving (handing its data over), or removed
-HEALTH  the health of the member's storage engine, or out-of-date if it is down and recorded as out of date
+STATE   as in `status`, except that gossip does not tell whether a member is ready
+SINCE   the time since the member last started or stopped responding
 RTT     the round-trip time between the queried node and the member
 LOSS    the share of the recent packets from the queried node to the member that were lost
 WINDOW  the congestion window: the bytes that the queried node may have in flight to the member
@@ -109,18 +108,9 @@ fn differs(before: &[MemberStatus], now: &[MemberStatus]) -> bool {
     stable_fields(before) != stable_fields(now)
 }
 
-/// Returns the name of the state in text output. A member that is down is shown as `down` here, but as `failed` in JSON
-/// output.
-fn state_label(state: MemberState) -> &'static str {
-    if state == MemberState::Failed { "down" } else { state.as_str() }
-}
-
 fn text(report: &MembersReport, links: &[LinkReport], out_of_date: Option<&NodeName>) -> String {
-    let head = [
-        "MEMBER", "STATE", "SINCE", "DATA", "HEALTH", "RTT", "LOSS", "WINDOW", "CLOCK", "ZONE", "VERSION", "QUIC",
-        "GOSSIP",
-    ]
-    .map(str::to_owned);
+    let head = ["MEMBER", "STATE", "SINCE", "RTT", "LOSS", "WINDOW", "CLOCK", "ZONE", "VERSION", "QUIC", "GOSSIP"]
+        .map(str::to_owned);
     let mut rows = vec![head.to_vec()];
     for member in &report.members {
         // Hide the last known measurements of a member that is not running, because they would make it look healthy.
@@ -133,19 +123,10 @@ fn text(report: &MembersReport, links: &[LinkReport], out_of_date: Option<&NodeN
             .clock_offset_ms
             .filter(|_| is_running)
             .map_or_else(|| "-".to_owned(), |offset| format!("{offset:+} ms"));
-        let health = if out_of_date == Some(&member.name) {
-            "out-of-date"
-        } else if is_running {
-            member.storage.as_str()
-        } else {
-            "-"
-        };
         rows.push(row([
             member.name.as_str(),
-            state_label(member.state),
+            &NodeState::of_member(member, None).to_string(),
             &span(Duration::from_millis(member.since_ms)),
-            &member.ownership,
-            health,
             &rtt,
             &loss,
             &window,
@@ -252,14 +233,8 @@ mod tests {
         let links =
             [LinkReport { peer, rtt_us: 1, window: 49_152, loss_ppm: 125_000, loss_events: 9, since_loss_ms: None }];
         let text = text(&report, &links, None);
-        assert!(
-            text.contains("n1      alive  1m 1s  active  ok      1.23 ms  12.5%  48.0 KiB  -5 ms  z     0.1.0"),
-            "{text}"
-        );
-        assert!(
-            text.contains("n2      down   1m 1s  active  -       -        -      -         -      z     0.1.0"),
-            "{text}"
-        );
+        assert!(text.contains("n1      up     1m 1s  1.23 ms  12.5%  48.0 KiB  -5 ms  z     0.1.0"), "{text}");
+        assert!(text.contains("n2      down   1m 1s  -        -      -         -      z     0.1.0"), "{text}");
         let object = object(&report, &links, None);
         assert_eq!(object["members"][0]["loss"], 0.125);
         assert_eq!(object["members"][1]["state"], "failed");
@@ -267,11 +242,26 @@ mod tests {
     }
 
     #[test]
+    fn state_is_the_most_important_fact() {
+        for (state, ownership, storage, expected) in [
+            (MemberState::Alive, "joining", "ok", "joining"),
+            (MemberState::Alive, "leaving", "read-only", "storage read-only"),
+            (MemberState::Alive, "active", "catching-up", "catching-up"),
+            (MemberState::Suspect, "joining", "slow", "unreachable"),
+            (MemberState::Left, "active", "ok", "stopped"),
+            (MemberState::Failed, "removed", "ok", "removed"),
+        ] {
+            let [ownership, storage] = [ownership, storage].map(str::to_owned);
+            let member = MemberStatus { state, ownership, storage, ..report().members.remove(0) };
+            assert_eq!(NodeState::of_member(&member, None).to_string(), expected);
+        }
+    }
+
+    #[test]
     fn marks_the_out_of_date_member() {
         let report = report();
         let member = Some(&report.members[1].name);
         let text = text(&report, &[], member);
-        assert!(text.contains("n2      down   1m 1s  active  out-of-date"), "{text}");
         assert!(text.contains("n2 is out of date after a long absence"), "{text}");
         let object = object(&report, &[], member);
         assert_eq!(object["members"][0]["out_of_date"], false);

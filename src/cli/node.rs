@@ -35,8 +35,7 @@ impl Args {
                 limits::OPEN_FILES
             );
         }
-        let inputs = (!deferred.is_empty()).then_some(&inputs);
-        let node = serve(&context.env, &config, inputs, host, self.stop_on_stdin_eof);
+        let node = serve(&context.env, &config, &inputs, !deferred.is_empty(), host, self.stop_on_stdin_eof);
         let result = context.block_on(config.threads, node);
         logging::flush();
         result

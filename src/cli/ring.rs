@@ -175,7 +175,7 @@ impl ProbedNode {
     }
 
     fn row(&self, role: &str) -> Vec<String> {
-        row([role, &self.name, &self.zone, &self.quic, if self.state.is_ok() { "up" } else { "down" }])
+        row([role, &self.name, &self.zone, &self.quic, if self.state.is_ok() { "up" } else { "unreachable" }])
     }
 }
 

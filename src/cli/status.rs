@@ -7,7 +7,7 @@ use dynamomini_client::Client;
 use dynamomini_common::meter::quantity::{bytes, span};
 use dynamomini_doctor::{Examination, Finding};
 use dynamomini_node::admin;
-use dynamomini_wire::examine::NodeReport;
+use dynamomini_wire::examine::{Membership, NodeReport};
 use dynamomini_wire::sync::SyncStatus;
 use serde_json::{Value, json};
 
@@ -23,15 +23,15 @@ use crate::{AlreadyReported, Context, collect, redraw};
     after_help = "Queries all nodes in parallel, waiting up to --timeout for each. The exit status is 1 if a node does not respond.
 Problems with readiness, storage and connections are listed below the table, as `doctor` reports them.
 
-STATE     up, not ready, or the HEALTH of a store that is not ok. A node that does not respond is unreachable, or
-          down once its failure is confirmed
+STATE     up, joining, leaving, removed, not ready, catching-up, or a problem of the storage, such as storage slow. A
+          node that does not respond is unreachable, until the others confirm that it is stopped or down
 KEYS      the number of stored keys, including tombstones. \"-\" means that the node's store does not respond
 HINTS     the number of writes that the node holds for other nodes. \"-\" means that it is still counting them
 COMPARED  how long ago anti-entropy last compared the node's partitions with their other replicas. Partitions are
           compared at different times, and the oldest comparison is shown. \"-\" means that some partition has not
           yet been compared with all of its other replicas, or that there are no other replicas
 PEERS     the number of nodes that this node is connected to, out of all other nodes
-GOSSIP    the number of live members, out of all members. Nodes that have been removed are not counted
+GOSSIP    the number of members that respond to probes, out of all. Nodes that have been removed are not counted
 
 Examples:
   dynamomini status
@@ -77,16 +77,18 @@ async fn frame(client: &Client, timeout: Duration) -> (Frame, Vec<StatusResponse
 }
 
 fn text(reports: &[StatusResponse], examination: &Examination) -> String {
-    let head = [
-        "NODE", "STATE", "VERSION", "ENGINE", "HEALTH", "KEYS", "BYTES", "HINTS", "COMPARED", "UPTIME", "PEERS",
-        "GOSSIP",
-    ];
+    let head =
+        ["NODE", "STATE", "VERSION", "ENGINE", "KEYS", "BYTES", "HINTS", "COMPARED", "UPTIME", "PEERS", "GOSSIP"];
     let mut rows = vec![row(head)];
     for (member, response) in reports {
-        let state = examination.state(&member.name);
+        let state = &examination.state(&member.name).to_string();
         let Ok(status) = response else {
             rows.push(row([member.name.as_str(), state]));
             continue;
+        };
+        let gossip = match &status.stats.membership {
+            Membership::Counted { alive, total } => format!("{alive}/{total}"),
+            Membership::Unknown(reason) => reason.clone(),
         };
         let up = status.stats.peers.iter().filter(|peer| peer.is_up()).count();
         let [keys, size, hints] = store_cells(status);
@@ -95,14 +97,13 @@ fn text(reports: &[StatusResponse], examination: &Examination) -> String {
             state,
             &status.version,
             &status.storage.engine,
-            status.storage.health.as_str(),
             &keys,
             &size,
             &hints,
             &oldest_comparison(&status.stats.sync),
             &span(Duration::from_secs(status.uptime_s)),
             &format!("{up}/{}", status.stats.peers.len()),
-            &status.stats.membership.to_string(),
+            &gossip,
         ]));
     }
     format!("{}{}{}", table(&rows), problems(examination), change_in_progress(reports))
@@ -132,7 +133,7 @@ fn change_in_progress(reports: &[StatusResponse]) -> String {
         return String::new();
     };
     let since = change.since;
-    let stage = change.stage.as_str();
+    let stage = change.stage.describe();
     let changes = change.what.join("; ");
     format!("\nownership change in progress (layout-{since}, {stage}): {changes}; see `dynamomini tasks list`\n")
 }

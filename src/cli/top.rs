@@ -144,7 +144,7 @@ fn text(samples: &[NodeSample], examination: &Examination) -> String {
     let mut rows = vec![row(head)];
     let mut total: Option<Rates> = None;
     for NodeSample { report: (member, response), rates } in samples {
-        let mut line = row([member.name.as_str(), examination.state(&member.name)]);
+        let mut line = row([member.name.as_str(), &examination.state(&member.name).to_string()]);
         line.extend(response.iter().flat_map(|status| cells(status, rates.as_ref())));
         rows.push(line);
         if let Some(rates) = rates {
@@ -209,7 +209,7 @@ fn object(samples: &[NodeSample], examination: &Examination, interval: Duration)
         Ok(status) => json!({
             "id": member.name.as_str(),
             "reachable": true,
-            "state": examination.state(&member.name),
+            "state": examination.state(&member.name).to_string(),
             "rates": rates.as_ref().map(Rates::object),
             "keys": status.storage.has_size().then_some(status.storage.keys),
             "bytes": status.storage.has_size().then_some(status.storage.bytes),

@@ -179,8 +179,8 @@ pub const OPEN_FILES_MIN: u64 = 4_096;
 
 // The Redis listener.
 
-/// Maximum number of connections. Further ones receive an error and are closed.
-pub const REDIS_CONNECTIONS_MAX: usize = 10_240;
+/// The default of `redis.max_connections`. Further connections receive an error and are closed.
+pub const REDIS_CONNECTIONS_DEFAULT: usize = 10_240;
 /// Buffer budget of one connection for commands and replies. A single command or reply may exceed it.
 pub const REDIS_CONNECTION_BYTES: usize = 16 * 1024 * 1024;
 /// How long a `WATCH` stays valid if the watched key has no record.

@@ -9,19 +9,21 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use dynamomini_transport::TlsMaterial;
-use dynamomini_transport::certs::verify;
 use dynamomini_transport::certs::verify::ExpectedIdentity;
+use dynamomini_transport::certs::{files, verify};
 
 use crate::merge::MergedSettings;
-use crate::node;
+use crate::{HostChecks, node};
 
 /// Checks a node's settings against the host, skipping settings that have no value.
-pub(crate) fn node(merged: &mut MergedSettings, check_ports: bool, now_ms: u64) {
+pub(crate) fn node(merged: &mut MergedSettings, checks: HostChecks, now_ms: u64) {
     let expected = merged.parsed("node.name").map_or(ExpectedIdentity::AnyNode, ExpectedIdentity::Node);
     certificate(merged, &expected, now_ms);
     revocation_lists(merged);
+    redis_certificate(merged);
 
-    if let Some(dir) = merged.path("node.data_dir")
+    if checks != HostChecks::Files
+        && let Some(dir) = merged.path("node.data_dir")
         && let Err(error) = check_writable(&dir)
     {
         let message = format!("{} is not writable: {error}", dir.display());
@@ -39,7 +41,7 @@ pub(crate) fn node(merged: &mut MergedSettings, check_ports: bool, now_ms: u64) 
         merged.report_transient("redis.users", message, "correct the path, or create the file");
     }
 
-    if check_ports {
+    if checks == HostChecks::All {
         // Keep every socket open until all are bound, so that the check fails if two settings have the same address.
         let quic = udp(merged, "listen.quic");
         let gossip = udp(merged, "listen.gossip");
@@ -73,6 +75,19 @@ fn revocation_lists(merged: &mut MergedSettings) {
         Ok(_) => {}
         Err(error) if path.exists() => merged.report("tls.crl", error.to_string(), "fetch a current CRL from the CA"),
         Err(error) => merged.report_transient("tls.crl", error.to_string(), "correct the path, or create the file"),
+    }
+}
+
+/// Checks that the files of the Redis listener's certificate are readable, and that the key is private.
+fn redis_certificate(merged: &mut MergedSettings) {
+    if merged.get("listen.redis").is_none() {
+        return;
+    }
+    if let Some(Err(unusable)) = merged.path("redis.tls_cert").map(|path| files::read_public(&path)) {
+        merged.report_file("redis.tls_cert", unusable);
+    }
+    if let Some(Err(unusable)) = merged.path("redis.tls_key").map(|path| files::read_private(&path)) {
+        merged.report_file("redis.tls_key", unusable);
     }
 }
 

@@ -18,6 +18,8 @@ pub enum HostChecks {
     All,
     /// Check everything except the ports, for a node that is already running.
     WithoutPorts,
+    /// Check only the files and certificates that the settings name. This writes nothing.
+    Files,
     /// Only validate the values.
     None,
 }
@@ -66,7 +68,7 @@ pub fn load_node(inputs: &Inputs, checks: HostChecks, now_ms: u64) -> Validated<
 
     let config = node::build(&mut merged);
     if checks != HostChecks::None {
-        check::node(&mut merged, checks == HostChecks::All, now_ms);
+        check::node(&mut merged, checks, now_ms);
     }
     Validated { merged, config }
 }

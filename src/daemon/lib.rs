@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use dynamomini_common::env::Env;
+use dynamomini_common::env::{Env, millis};
 use dynamomini_common::{files, limits};
 use dynamomini_config::merge::Inputs;
 use dynamomini_config::value::HostPort;
@@ -46,14 +46,14 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use sd_notify::NotifyState;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
-pub use crate::check::check;
+pub use crate::check::{check, check_ip_version};
 use crate::crl::CrlFile;
 use crate::logging::ThisProcess;
 use crate::renewal::Reloader;
-use crate::signals::Signals;
-use crate::startup::{STATUS_READY, ShutdownRequested, Startup, TransientError, notify_systemd, update_systemd_status};
+use crate::signals::{ShutdownRequested, Signals};
+use crate::startup::{STATUS_READY, Startup, TransientError, notify_systemd, update_systemd_status};
 
 /// The maximum time by which another node's timestamp may be ahead of the local wall clock. A timestamp that is further
 /// ahead does not advance the local hybrid logical clock.
@@ -77,38 +77,38 @@ pub fn open_file_limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// Raises the soft open file limit towards the hard limit, which is often much higher. The CLI calls this function once
-/// at startup. Both storage files and Redis connections count against the limit.
-pub fn raise_open_file_limit() {
-    const _: () = assert!(limits::OPEN_FILES >= 2 * limits::REDIS_CONNECTIONS_MAX as u64);
-
+/// Raises the soft open file limit to `wanted`, or to the hard limit if that is lower. Both storage files and Redis
+/// connections count against the limit.
+pub fn raise_open_file_limit(wanted: u64) {
     let maximum = getrlimit(Resource::Nofile).maximum;
-    let target = maximum.map_or(limits::OPEN_FILES, |hard_limit| hard_limit.min(limits::OPEN_FILES));
+    let target = maximum.map_or(wanted, |hard_limit| hard_limit.min(wanted));
     if open_file_limit() < target {
-        // Logging has not started yet. If this fails, a node reports the low limit at startup and through `doctor`.
+        // Logging may not have started yet. If this fails, a node reports the low limit at startup and through `doctor`.
         setrlimit(Resource::Nofile, Rlimit { current: Some(target), maximum }).ok();
     }
 }
 
 /// Runs the node until it is told to shut down.
 ///
-/// `pending_inputs` is set if the configuration has transient problems, such as a missing certificate file. It holds
-/// the file path, environment variables and flags from which the configuration was loaded. The configuration is
-/// reloaded from these inputs until the problems are gone.
+/// `inputs` are the file path, environment variables and flags from which the configuration was loaded. `is_pending` is
+/// set if the configuration has transient problems, such as a missing certificate file. It is then reloaded until the
+/// problems are gone.
 pub fn serve<'a>(
     env: &'a Env,
     config: &'a NodeConfig,
-    pending_inputs: Option<&'a Inputs>,
+    inputs: &'a Inputs,
+    is_pending: bool,
     host: ThisProcess,
     stop_with_parent: bool,
 ) -> LocalBoxFuture<'a, anyhow::Result<()>> {
-    Box::pin(run_until_shutdown(env, config, pending_inputs, host, stop_with_parent))
+    Box::pin(run_until_shutdown(env, config, inputs, is_pending, host, stop_with_parent))
 }
 
 async fn run_until_shutdown(
     env: &Env,
     config: &NodeConfig,
-    pending_inputs: Option<&Inputs>,
+    inputs: &Inputs,
+    is_pending: bool,
     host: ThisProcess,
     stop_with_parent: bool,
 ) -> anyhow::Result<()> {
@@ -117,7 +117,7 @@ async fn run_until_shutdown(
     let mut hangup = signal(SignalKind::hangup())?;
     // The admin listener has its own task group because it must outlive the node.
     let admin_tasks = env.child();
-    let started = start(env, config, pending_inputs, host, &mut startup, &admin_tasks).await;
+    let started = start(env, config, inputs, is_pending, host, &mut startup, &admin_tasks).await;
     let Started { config, node, reloader, redis_tasks, lock: _lock } = match started {
         Err(error) if error.is::<ShutdownRequested>() => {
             tracing::info!("{error}");
@@ -129,16 +129,29 @@ async fn run_until_shutdown(
 
     let observer = node.observer();
     let mut name_conflict = false;
+    let mut drain = Duration::ZERO;
     tokio::select! {
         biased;
-        reason = startup.signals.shutdown_requested() => tracing::info!("{reason}"),
+        reason = startup.signals.shutdown_requested() => {
+            tracing::info!("{reason}");
+            // Someone who presses Ctrl-C has no load balancer to wait for.
+            if let Some(redis) = config.redis.as_ref().filter(|_| reason == ShutdownRequested::Terminated) {
+                drain = redis.drain;
+            }
+        }
         () = node.lost_name_conflict() => name_conflict = true,
         () = reloader.run(&node, &mut hangup, env) => {}
         () = update_systemd_status(&observer, env) => {}
     }
-    let stop_timeout_us =
-        u32::try_from((config.timeouts.shutdown * 2 + STORAGE_CLOSE_TIMEOUT).as_micros()).unwrap_or(u32::MAX);
+    node.start_draining();
+    let stop_timeout = drain + config.timeouts.shutdown * 2 + STORAGE_CLOSE_TIMEOUT;
+    let stop_timeout_us = u32::try_from(stop_timeout.as_micros()).unwrap_or(u32::MAX);
     notify_systemd(&[NotifyState::Stopping, NotifyState::ExtendTimeoutUsec(stop_timeout_us)]);
+    if !drain.is_zero() {
+        tracing::info!(drain_ms = millis(drain), "serving until load balancers have noticed the shutdown");
+        // A second signal ends the wait.
+        timeout(drain, startup.signals.shutdown_requested()).await.ok();
+    }
     redis_tasks.shutdown(config.timeouts.shutdown / 4).await;
     let closed = node.shutdown().await;
     // The admin listener reported "not ready" throughout the shutdown, and can now stop.
@@ -171,7 +184,8 @@ struct Started {
 async fn start(
     env: &Env,
     config: &NodeConfig,
-    pending_inputs: Option<&Inputs>,
+    inputs: &Inputs,
+    is_pending: bool,
     host: ThisProcess,
     startup: &mut Startup,
     admin_tasks: &Env,
@@ -186,15 +200,23 @@ async fn start(
     let admin_state = admin.serve(admin_tasks);
     startup.admin_state = Some(admin_state.clone());
     // Reload the configuration on every attempt, since the operator may fix a path while the node waits for a file.
-    let config = &match pending_inputs {
-        Some(inputs) => startup.step(async || reload_config(inputs, env)).await?,
-        None => config.clone(),
-    };
+    let config = &if is_pending { startup.step(async || reload_config(inputs, env)).await? } else { config.clone() };
+    // The name service may be slow, and a node with this problem never gets past the search for its seeds.
+    let checked = config.clone();
+    admin_tasks.spawn("check/addresses", async move {
+        if let Some(warning) = check_ip_version(&checked).await {
+            tracing::warn!("{warning}");
+        }
+    });
+    if let Some(redis) = &config.redis {
+        raise_open_file_limit(redis.max_connections as u64 + limits::OPEN_FILES / 2);
+    }
 
     let lock = startup.step(async || lock_data_dir(&config.data_dir)).await?;
     let mut reloader = Reloader::new(config);
     let endpoint = startup.step(async || bind(env, config)).await?;
     let redis = startup.step(async || redis::bind(config)).await?;
+    let redis_certificate = startup.step(async || redis::load_certificate(config)).await?;
     reloader.users = redis.as_ref().and_then(|(_, settings)| settings.users.clone());
     let cluster = discover_cluster(env, config, &endpoint, startup).await?;
     let mut gossip = startup.step(async || parts::gossip(config, &endpoint, address)).await?;
@@ -202,7 +224,7 @@ async fn start(
     gossip.seeds.extend(claim.later_hosts);
     let engine = open_storage(env, config, &cluster, startup).await?;
     let process = ProcessHost {
-        host: Arc::new(host.with_data_dir(&config.data_dir)),
+        host: Arc::new(host.with_files(&config.data_dir, inputs, reloader.rejected.clone())),
         slow: config.log.slow,
         accepted_findings: config.accepted_findings.clone(),
     };
@@ -211,9 +233,13 @@ async fn start(
     node.make_atomic(config.atomic_namespaces.clone());
     node.set_redis_databases(config.redis_databases.clone());
     warn_about_ignored_namespaces(config, &node.local().view());
+    if let Some(certificate) = redis_certificate {
+        node.set_redis_certificate(certificate);
+    }
     let redis_tasks = env.child();
     match redis {
         Some((listener, settings)) => {
+            node.check_redis_routes(settings.routes());
             if let Err(error) = listener.serve(node.local(), settings, &redis_tasks) {
                 node.shutdown().await.context("failed to close the storage engine cleanly")?;
                 return Err(error.into());
@@ -341,7 +367,7 @@ async fn discover_cluster(
     loop {
         tokio::select! {
             biased;
-            reason = startup.signals.shutdown_requested() => return Err(ShutdownRequested(reason).into()),
+            reason = startup.signals.shutdown_requested() => return Err(reason.into()),
             discovered = &mut discovery => {
                 startup.clear_waiting();
                 return Ok(discovered?);

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context, anyhow};
+use dynamomini_config::merge::Inputs;
 use dynamomini_config::node::LogConfig;
 use dynamomini_config::settings;
 use dynamomini_node::{AUDIT_TARGET, Host, UsageDetails, admin};
@@ -21,13 +22,14 @@ use tracing_subscriber::{EnvFilter, Layer, Registry, fmt, reload};
 
 use crate::journal::WithPriority;
 use crate::log_file::LogFile;
+use crate::renewal::RejectedReloads;
 use crate::stderr::{LossyWriter, ReaderState};
-use crate::{journal, log_targets};
+use crate::{check, journal, log_targets};
 
 /// The writer for standard error, if that is a regular file.
 static LOG_FILE: OnceLock<Arc<LogFile>> = OnceLock::new();
 
-/// Gives the node access to its process's log filter and resource usage.
+/// Gives the node access to its process's log filter, resource usage and files.
 #[derive(Debug, Clone)]
 pub struct ThisProcess {
     filter: reload::Handle<EnvFilter, Registry>,
@@ -35,12 +37,17 @@ pub struct ThisProcess {
     requested: Arc<Mutex<String>>,
     /// The data directory, for reporting free disk space.
     data_dir: Option<PathBuf>,
+    /// The sources of the configuration, if they can be read again.
+    inputs: Option<Inputs>,
+    rejected_reloads: RejectedReloads,
 }
 
 impl ThisProcess {
-    /// Sets the directory whose free disk space is reported.
-    pub(crate) fn with_data_dir(self, data_dir: &Path) -> Self {
-        Self { data_dir: Some(data_dir.to_owned()), ..self }
+    /// Sets the files that the node reports on.
+    pub(crate) fn with_files(self, data_dir: &Path, inputs: &Inputs, rejected_reloads: RejectedReloads) -> Self {
+        // A configuration that came through a pipe cannot be read again.
+        let inputs = inputs.file.as_deref().is_none_or(Path::is_file).then(|| inputs.clone());
+        Self { data_dir: Some(data_dir.to_owned()), inputs, rejected_reloads, ..self }
     }
 }
 
@@ -99,7 +106,13 @@ where
         (true, true) => layer.json().map_event_format(WithPriority).boxed(),
     };
     let requested = Arc::new(Mutex::new(log.level.clone()));
-    let process = ThisProcess { filter: handle, requested, data_dir: None };
+    let process = ThisProcess {
+        filter: handle,
+        requested,
+        data_dir: None,
+        inputs: None,
+        rejected_reloads: RejectedReloads::default(),
+    };
     Ok((tracing_subscriber::registry().with(filter).with(layer), process))
 }
 
@@ -118,6 +131,14 @@ impl Host for ThisProcess {
 
     fn data_dir(&self) -> Option<PathBuf> {
         std::path::absolute(self.data_dir.as_deref()?).ok()
+    }
+
+    fn start_problems(&self, now_ms: u64) -> Vec<String> {
+        self.inputs.as_ref().map(|inputs| check::check_restart(inputs, now_ms)).unwrap_or_default()
+    }
+
+    fn rejected_reloads(&self) -> Vec<String> {
+        self.rejected_reloads.errors()
     }
 
     fn log_filters(&self) -> Result<String, String> {

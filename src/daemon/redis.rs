@@ -5,13 +5,23 @@ use std::net::{IpAddr, SocketAddr};
 use dynamomini_config::NodeConfig;
 use dynamomini_config::listener::{MissedMessages, Pipelines, RedisMode};
 use dynamomini_config::value::HostPort;
-use dynamomini_resp::{GapPolicy, Mode, PipelineOrder, RespListener, ScriptSettings, Settings, TransactionMode, Users};
+use dynamomini_resp::{
+    GapPolicy, Mode, PipelineOrder, RespListener, ScriptSettings, Security, Settings, TransactionMode, Users,
+};
+use dynamomini_transport::tls::ServerCertificate;
 
 /// Binds the Redis port, if one is configured, and loads the users file. This runs before the node starts, so that
 /// neither step can fail after the node has joined the cluster.
 pub(super) fn bind(config: &NodeConfig) -> anyhow::Result<Option<(RespListener, Settings)>> {
     let Some(listener_config) = &config.redis else { return Ok(None) };
-    let listener = RespListener::bind(listener_config.address, listener_config.tls)?;
+    let security = if listener_config.tls {
+        Security::Tls
+    } else if listener_config.plaintext {
+        Security::Plaintext
+    } else {
+        Security::Loopback
+    };
+    let listener = RespListener::bind(listener_config.address, security)?;
 
     let derived = || derived_address(listener.local_addr(), config.advertise.quic.as_ref());
     let settings = Settings {
@@ -25,12 +35,15 @@ pub(super) fn bind(config: &NodeConfig) -> anyhow::Result<Option<(RespListener, 
         databases: config.redis_databases.clone(),
         prefixes: listener_config.prefixes.clone(),
         users: load_users(config)?,
+        founding_password: listener_config.founding_password.clone(),
         transactions: if listener_config.splits_transactions {
             TransactionMode::PerKey
         } else {
             TransactionMode::SingleKey
         },
         timeout: config.timeouts.request,
+        max_connections: listener_config.max_connections,
+        idle_timeout: listener_config.idle_timeout,
         scripts: script_limits(config),
         splits_commands: listener_config.splits_commands,
         pipelines: listener_config.pipelines.map(|pipelines| match pipelines {
@@ -53,6 +66,12 @@ pub(super) fn bind(config: &NodeConfig) -> anyhow::Result<Option<(RespListener, 
 pub(super) fn load_users(config: &NodeConfig) -> anyhow::Result<Option<Users>> {
     let path = config.redis.as_ref().and_then(|listener| listener.users.as_deref());
     Ok(path.map(Users::load).transpose()?)
+}
+
+/// Loads the listener's own certificate, if it has one.
+pub(super) fn load_certificate(config: &NodeConfig) -> anyhow::Result<Option<ServerCertificate>> {
+    let files = config.redis.as_ref().and_then(|listener| listener.certificate.as_ref());
+    Ok(files.map(|files| ServerCertificate::load(&files.cert, &files.key)).transpose()?)
 }
 
 /// Returns the limits for Lua scripts. A node needs them even if it has no Redis listener, because other nodes forward

@@ -1,18 +1,25 @@
 //! Reloads the node's certificates, CRLs and Redis users on SIGHUP, and when polling finds that the files have changed.
 //!
-//! If the new files are unusable, the error is logged once and the node keeps what it has loaded before.
+//! If the new files are unusable, the node keeps what it has loaded before. It logs the error once, and reports it
+//! to `doctor` until a reload succeeds.
 
+use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use dynamomini_common::env::Env;
 use dynamomini_common::meter::quantity::span;
 use dynamomini_config::NodeConfig;
+use dynamomini_config::listener::CertificateFiles;
 use dynamomini_node::{Node, RenewError};
 use dynamomini_resp::Users;
+use dynamomini_transport::tls::ServerCertificate;
 use dynamomini_transport::{TlsFiles, TlsMaterial};
+use parking_lot::Mutex;
 use tokio::signal::unix::Signal;
 
 use crate::crl::CrlFile;
@@ -25,11 +32,39 @@ const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// the same length.
 type FileStamp = Option<(u64, SystemTime, u64)>;
 
+/// The subjects of reloads, as the log and the findings name them.
+const CERTIFICATES: &str = "certificates";
+const REDIS_CERTIFICATE: &str = "Redis certificates";
+const REDIS_USERS: &str = "Redis users";
+
+/// The error of each subject whose latest reload has failed. Clones share their state.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct RejectedReloads(Arc<Mutex<BTreeMap<&'static str, String>>>);
+
+impl RejectedReloads {
+    pub(crate) fn errors(&self) -> Vec<String> {
+        self.0.lock().iter().map(|(subject, error)| format!("failed to reload {subject}: {error}")).collect()
+    }
+
+    fn record(&self, subject: &'static str, file: &str, error: &dyn Display) {
+        self.0.lock().insert(subject, error.to_string());
+        tracing::error!(file, %error, "failed to reload {subject}; keeping the current ones");
+    }
+
+    fn clear(&self, subject: &'static str) {
+        self.0.lock().remove(subject);
+    }
+}
+
 /// Watches and reloads the files that control access to a node: its certificates, CRLs and Redis users.
 pub(crate) struct Reloader {
     tls: TlsFiles,
     crl: Option<CrlFile>,
     tls_files: WatchedFiles,
+    /// The Redis listener's own certificate, if it has one.
+    redis_tls: Option<CertificateFiles>,
+    redis_tls_files: WatchedFiles,
+    pub(super) rejected: RejectedReloads,
     /// The users file, if the Redis listener has one.
     users_file: WatchedFiles,
     /// The users of the Redis listener, once they are loaded.
@@ -40,10 +75,15 @@ impl Reloader {
     /// Records the current state of the files. Call this before loading them, so that no change is missed.
     pub(crate) fn new(config: &NodeConfig) -> Self {
         let TlsFiles { ca, cert, key } = config.tls.clone();
+        let redis_tls = config.redis.as_ref().and_then(|redis| redis.certificate.clone());
+        let redis_paths = redis_tls.iter().flat_map(|files| [files.cert.clone(), files.key.clone()]);
         Self {
             tls: config.tls.clone(),
             crl: CrlFile::of(config),
             tls_files: WatchedFiles::new([ca, cert, key].into_iter().chain(config.crl.clone()).collect()),
+            redis_tls_files: WatchedFiles::new(redis_paths.collect()),
+            redis_tls,
+            rejected: RejectedReloads::default(),
             users_file: WatchedFiles::new(config.redis.iter().filter_map(|redis| redis.users.clone()).collect()),
             users: None,
         }
@@ -59,6 +99,9 @@ impl Reloader {
             };
             if self.users.is_some() && self.users_file.is_due(requested, env).await {
                 self.reload_users(env).await;
+            }
+            if self.redis_tls.is_some() && self.redis_tls_files.is_due(requested, env).await {
+                self.reload_redis_certificate(node, env).await;
             }
             if self.tls_files.is_due(requested, env).await {
                 self.reload_certificates(node, env).await;
@@ -79,6 +122,7 @@ impl Reloader {
             Ok(material) => {
                 let expires_ms = u64::try_from(material.certificate().not_after_ms).unwrap_or(0);
                 let remaining = span(Duration::from_millis(expires_ms.saturating_sub(env.wall_ms())));
+                self.rejected.clear(CERTIFICATES);
                 tracing::info!(file, expires_in = remaining, "reloaded certificates");
             }
             Err(error) => {
@@ -86,8 +130,22 @@ impl Reloader {
                     // Forget the recorded state, so that the next check retries the reload.
                     self.tls_files.stamps.clear();
                 }
-                tracing::error!(file, %error, "failed to reload certificates; keeping the current ones");
+                self.rejected.record(CERTIFICATES, &file, &error);
             }
+        }
+    }
+
+    async fn reload_redis_certificate(&self, node: &Node, env: &Env) {
+        let Some(CertificateFiles { cert, key }) = self.redis_tls.clone() else { return };
+        let file = cert.display().to_string();
+        match env.blocking(move || ServerCertificate::load(&cert, &key)).await {
+            Some(Ok(loaded)) => {
+                node.set_redis_certificate(loaded);
+                self.rejected.clear(REDIS_CERTIFICATE);
+                tracing::info!(file, "reloaded Redis certificates");
+            }
+            Some(Err(error)) => self.rejected.record(REDIS_CERTIFICATE, &file, &error),
+            None => {}
         }
     }
 
@@ -97,9 +155,10 @@ impl Reloader {
         match env.blocking(move || Users::load(&path)).await {
             Some(Ok(loaded)) => {
                 users.replace(&loaded);
+                self.rejected.clear(REDIS_USERS);
                 tracing::info!(file, "reloaded Redis users");
             }
-            Some(Err(error)) => tracing::error!(file, %error, "failed to reload Redis users; keeping the current ones"),
+            Some(Err(error)) => self.rejected.record(REDIS_USERS, &file, &error),
             None => {}
         }
     }

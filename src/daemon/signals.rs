@@ -4,6 +4,17 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::parent::Parent;
 
+/// The cause of a shutdown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum ShutdownRequested {
+    #[error("received SIGTERM; shutting down")]
+    Terminated,
+    #[error("received SIGINT; shutting down")]
+    Interrupted,
+    #[error("parent process exited; shutting down")]
+    Orphaned,
+}
+
 /// The sources of a shutdown request.
 pub(super) struct Signals {
     terminate: Signal,
@@ -22,7 +33,7 @@ impl Signals {
     }
 
     /// Waits for a shutdown request and returns its reason.
-    pub(super) async fn shutdown_requested(&mut self) -> &'static str {
+    pub(super) async fn shutdown_requested(&mut self) -> ShutdownRequested {
         let orphaned = async {
             match &mut self.parent {
                 Some(parent) => parent.exited().await,
@@ -31,9 +42,9 @@ impl Signals {
         };
         tokio::select! {
             biased;
-            _ = self.terminate.recv() => "received SIGTERM; shutting down",
-            _ = self.interrupt.recv() => "received SIGINT; shutting down",
-            () = orphaned => "parent process exited; shutting down",
+            _ = self.terminate.recv() => ShutdownRequested::Terminated,
+            _ = self.interrupt.recv() => ShutdownRequested::Interrupted,
+            () = orphaned => ShutdownRequested::Orphaned,
         }
     }
 }

@@ -29,11 +29,6 @@ pub(super) const STATUS_READY: &str = "ready";
 #[error("{0}")]
 pub(super) struct TransientError(pub(super) String);
 
-/// Shutdown was requested during startup.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(super) struct ShutdownRequested(pub(super) &'static str);
-
 /// The state of a startup in progress.
 pub(super) struct Startup {
     /// The signals that abort startup.
@@ -53,7 +48,7 @@ impl Startup {
     /// Runs a startup step, retrying for as long as it fails with a transient error.
     ///
     /// # Errors
-    /// Returns the step's first permanent error, or [`ShutdownRequested`] if shutdown is requested.
+    /// Returns the step's first permanent error, or a [`ShutdownRequested`](crate::signals::ShutdownRequested) if shutdown is requested.
     pub(super) async fn step<T>(&mut self, mut step: impl AsyncFnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
         let mut backoff = Backoff::new(BACKOFF.0, BACKOFF.1);
         loop {
@@ -68,7 +63,7 @@ impl Startup {
             // Signals are only handled between attempts, so that a step is never cancelled halfway.
             tokio::select! {
                 biased;
-                reason = self.signals.shutdown_requested() => return Err(ShutdownRequested(reason).into()),
+                reason = self.signals.shutdown_requested() => return Err(reason.into()),
                 () = sleep(backoff.next(&mut self.rng)) => {}
             }
         }

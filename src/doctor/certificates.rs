@@ -18,18 +18,37 @@ pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
     expiring.into_iter().map(|(certificate, (nodes, remaining_s))| finding(certificate, &nodes, remaining_s)).collect()
 }
 
+/// Reports the certificates that Redis listeners present instead of the node's.
+pub(super) fn of_redis_listeners(queries: &[QueryResult]) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (certificate, (nodes, remaining_s)) in expiring(queries, |report| &report.details.redis_certificates) {
+        let node_names = names(nodes.iter().copied());
+        findings.push(Finding {
+            summary: format!("the Redis certificate of {node_names} {}", describe_expiry(remaining_s)),
+            remedy: "renew the files in redis.tls_cert and redis.tls_key; the node reloads them".to_owned(),
+            ..finding(certificate, &nodes, remaining_s)
+        });
+    }
+    findings
+}
+
+fn describe_expiry(remaining_s: i64) -> String {
+    match u64::try_from(remaining_s) {
+        Ok(remaining_s) => format!("expires in {}", duration(remaining_s.saturating_mul(1_000))),
+        Err(_) => "has expired".to_owned(),
+    }
+}
+
 /// Reports the certificates of administrators and clients.
 pub(super) fn of_clients(queries: &[QueryResult]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (certificate, (nodes, remaining_s)) in expiring(queries, |report| &report.details.client_certificates) {
         let subject = &certificate.subject;
-        let remaining = duration(remaining_s.unsigned_abs().saturating_mul(1_000));
-        let state = if remaining_s < 0 { "has expired".to_owned() } else { format!("expires in {remaining}") };
         findings.push(Finding {
             kind: Kind::CertificateExpiry,
             severity: severity(remaining_s),
             nodes: Vec::new(),
-            summary: format!("the certificate of {subject} {state}"),
+            summary: format!("the certificate of {subject} {}", describe_expiry(remaining_s)),
             evidence: format!("{subject} has connected to {} with it in the last hour", names(nodes)),
             remedy: "run `dynamomini certs --dir DIR renew FILE` on the CA's host, and give the file to that client"
                 .to_owned(),
@@ -87,11 +106,9 @@ fn finding(certificate: &CertificateExpiry, nodes: &[&NodeName], remaining_s: i6
     let subject = if subject.is_empty() { "the certificate" } else { subject };
     let node_names = names(nodes.iter().copied());
     let remaining = duration(remaining_s.unsigned_abs().saturating_mul(1_000));
-    let summary = match (own, remaining_s < 0) {
-        (true, true) => format!("the certificate of {node_names} has expired"),
-        (true, false) => format!("the certificate of {node_names} expires in {remaining}"),
-        (false, true) => format!("a CA certificate in the chain of {node_names} has expired"),
-        (false, false) => format!("a CA certificate in the chain of {node_names} expires in {remaining}"),
+    let summary = match own {
+        true => format!("the certificate of {node_names} {}", describe_expiry(remaining_s)),
+        false => format!("a CA certificate in the chain of {node_names} {}", describe_expiry(remaining_s)),
     };
     let remedy = match own {
         true => {

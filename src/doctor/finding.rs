@@ -10,6 +10,8 @@ pub enum Severity {
     Critical,
     /// The cluster works but needs attention.
     Warning,
+    /// The cluster is healthy, but the operator may want to know.
+    Note,
 }
 
 impl Severity {
@@ -18,6 +20,7 @@ impl Severity {
         match self {
             Self::Critical => "critical",
             Self::Warning => "warning",
+            Self::Note => "note",
         }
     }
 }

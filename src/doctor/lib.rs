@@ -4,9 +4,11 @@
 //! and pass them to this crate, so both apply the same rules.
 
 mod availability;
+mod backups;
 mod certificates;
 mod clocks;
 mod cuts;
+mod files;
 mod finding;
 mod format;
 mod groups;
@@ -14,6 +16,8 @@ mod jobs;
 mod joins;
 mod loss;
 mod members;
+mod merge;
+mod node_state;
 mod paths;
 mod quotas;
 mod redis_clients;
@@ -27,14 +31,16 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
+
 pub use availability::{Availability, Levels};
 pub use dynamomini_model::finding_kind::Kind;
-use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::NodeName;
 use dynamomini_placement::view::ClusterView;
 use dynamomini_wire::examine::NodeReport;
 pub use finding::{Finding, Severity};
 pub use loss::is_lossy;
+pub use node_state::NodeState;
 pub use stopping::{StopVerdict, check_stop};
 
 use crate::cuts::Cuts;
@@ -71,11 +77,22 @@ pub enum ProcessState {
 pub struct Diagnosis {
     /// The findings, worst first.
     pub findings: Vec<Finding>,
+    /// The findings that stem from the same fault as one of `findings`, whose evidence includes them.
+    pub merged: Vec<Finding>,
     /// The warnings that the operator has accepted as known risks. They are not among `findings`.
     pub accepted: Vec<Finding>,
+    /// Advice that does not count as a problem.
+    pub notes: Vec<String>,
     /// The state of the partitions, for each replication factor. If sites are cut off from each other, it is the state
     /// on the largest side.
     pub availability: Vec<Availability>,
+}
+
+impl Diagnosis {
+    /// Checks whether all findings are mere notes.
+    pub fn is_healthy(&self) -> bool {
+        self.findings.iter().all(|finding| finding.severity == Severity::Note)
+    }
 }
 
 /// A snapshot of the cluster: each member's report or the reason why it is unknown, and the findings derived from them.
@@ -86,25 +103,21 @@ pub struct Examination {
     pub reports: Vec<QueryResult>,
     /// The findings and their effect on the partitions.
     pub diagnosis: Diagnosis,
+    states: BTreeMap<NodeName, NodeState>,
 }
 
 impl Examination {
     /// Diagnoses the reports, which must include exactly one per member of the view.
     pub fn new(view: &ClusterView, reports: Vec<QueryResult>) -> Self {
-        Self { diagnosis: diagnose(view, &reports), reports }
+        let diagnosis = diagnose(view, &reports);
+        let state = |query| NodeState::of_query(query, view.layout(), &reports, &diagnosis.findings);
+        let states = reports.iter().map(|query| (query.node.clone(), state(query))).collect();
+        Self { reports, diagnosis, states }
     }
 
-    /// Returns a member's state: `up`, `not ready`, or the health of its store if that is not `ok`. A member without a
-    /// report is `down` if a finding says so, and otherwise only `unreachable`.
-    pub fn state(&self, node: &NodeName) -> &str {
-        let is_down = |finding: &Finding| finding.kind == Kind::MemberDown && finding.nodes.contains(node);
-        match responders(&self.reports).find(|(query, _)| query.node == *node) {
-            Some((_, report)) if report.storage.health != StorageHealth::Ok => report.storage.health.as_str(),
-            Some((_, report)) if !report.not_ready.is_empty() => "not ready",
-            Some(_) => "up",
-            None if self.diagnosis.findings.iter().any(is_down) => "down",
-            None => "unreachable",
-        }
+    /// Returns a member's state.
+    pub fn state(&self, node: &NodeName) -> NodeState {
+        self.states.get(node).copied().unwrap_or(NodeState::Unreachable)
     }
 }
 
@@ -137,10 +150,12 @@ pub fn diagnose(view: &ClusterView, queries: &[QueryResult]) -> Diagnosis {
 
     let is_accepted = |finding: &Finding| {
         let mut names = responders(queries).flat_map(|(_, report)| &report.accepted_findings);
-        finding.severity == Severity::Warning && names.any(|name| name == finding.kind.as_str())
+        finding.severity != Severity::Critical && names.any(|name| name == finding.kind.as_str())
     };
-    let (accepted, findings) = all.into_iter().partition(is_accepted);
-    Diagnosis { findings, accepted, availability }
+    let (accepted, mut findings) = all.into_iter().partition(is_accepted);
+    let merged = merge::merge(&mut findings);
+    let notes = Vec::from_iter(backups::note(queries));
+    Diagnosis { findings, merged, accepted, notes, availability }
 }
 
 /// Returns the findings about nodes, worst first.
@@ -152,6 +167,7 @@ fn examine(queries: &[QueryResult]) -> Vec<Finding> {
     findings.extend(loss::find(queries, &diagnosed));
     findings.extend(clocks::find(queries));
     findings.extend(certificates::find(queries));
+    findings.extend(certificates::of_redis_listeners(queries));
     findings.extend(certificates::of_clients(queries));
     findings.extend(certificates::outdated_crls(queries));
     findings.extend(storage::find(queries));
@@ -163,7 +179,11 @@ fn examine(queries: &[QueryResult]) -> Vec<Finding> {
     findings.extend(jobs::find(queries, &findings));
     let explained: Vec<NodeName> = critical(&findings).flat_map(|finding| finding.nodes.iter().cloned()).collect();
     findings.extend(members::not_ready(queries, &explained));
+    findings.extend(redis_clients::full_listeners(queries));
+    findings.extend(files::find(queries));
     findings.extend(restores::find(queries));
+    findings.extend(backups::find(queries));
+    findings.extend(settings::route_conflicts(queries));
     findings.extend(quotas::find(queries));
     findings.extend(groups::find(queries));
     findings.extend(joins::find(queries));

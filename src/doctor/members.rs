@@ -220,7 +220,7 @@ fn address_unreachable(node: &NodeName, connect_failures: &[(&NodeName, &Connect
         kind: Kind::AddressUnreachable,
         severity: Severity::Critical,
         nodes: vec![node.clone()],
-        summary: format!("{node} is alive, but connections to its advertised address fail"),
+        summary: format!("{node} is running, but unreachable at its advertised address"),
         evidence: format!(
             "{observers} tried to connect to {} for {}: {}",
             first.address,

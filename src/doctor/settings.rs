@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dynamomini_model::types::NodeName;
+use dynamomini_placement::redis_routes::SettingConflict;
 use dynamomini_wire::examine::NodeReport;
 
 use crate::format::names;
@@ -40,4 +41,31 @@ fn differs(name: &str, reports: &[&NodeReport]) -> Option<Finding> {
         evidence: format!("it is {}", descriptions.collect::<Vec<_>>().join(", and ")),
         remedy: format!("use the same value in the configuration of {}, then restart", names(others.iter().copied())),
     })
+}
+
+/// Returns one finding for each value of a setting because of which nodes reject Redis keys.
+pub(super) fn route_conflicts(queries: &[QueryResult]) -> Vec<Finding> {
+    let mut conflicts: BTreeMap<&SettingConflict, Vec<NodeName>> = BTreeMap::new();
+    for (_, report) in responders(queries) {
+        for conflict in &report.details.route_conflicts {
+            conflicts.entry(conflict).or_default().push(report.node.clone());
+        }
+    }
+
+    let show = |value: &str| if value.is_empty() { MISSING.to_owned() } else { format!("\"{value}\"") };
+    let finding = |(SettingConflict { name, own, cluster }, nodes): (&SettingConflict, Vec<NodeName>)| {
+        let listed = names(&nodes);
+        Finding {
+            kind: Kind::SettingsDiffer,
+            severity: Severity::Critical,
+            summary: format!("{name} on {listed} differs from the cluster's, so the affected Redis keys fail there"),
+            evidence: format!("it is {} on {listed}, and {} for the cluster", show(own), show(cluster)),
+            remedy: format!(
+                "use the cluster's value in the configuration of {listed}, then restart; the cluster adopts another \
+                 value once all members run with it"
+            ),
+            nodes,
+        }
+    };
+    conflicts.into_iter().map(finding).collect()
 }

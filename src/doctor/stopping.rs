@@ -1,4 +1,4 @@
-//! Decides whether nodes can be stopped without making any key unavailable.
+//! Decides whether nodes can be stopped without making any key unavailable, and whether they would start again.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ use crate::{QueryResult, responders};
 pub enum StopVerdict {
     /// All their keys keep a majority and the levels of their namespaces.
     Safe,
-    /// Other members must recover first, for these reasons.
+    /// Other members must recover first, or the files of the nodes must be corrected, for these reasons.
     NotYet(Vec<String>),
     /// Even a healthy cluster needs the nodes, for these reasons.
     Never(Vec<String>),
@@ -38,6 +38,15 @@ impl StopVerdict {
 /// A namespace that needs them even in a healthy cluster does not hide the state of the others: the verdict is
 /// [`StopVerdict::Never`] only once there is nothing left to wait for.
 pub fn check_stop(view: &ClusterView, queries: &[QueryResult], stopped: &[NodeName]) -> StopVerdict {
+    let mut start_problems = Vec::new();
+    for (query, report) in responders(queries).filter(|(query, _)| stopped.contains(&query.node)) {
+        let describe = |problem| format!("{} would not start again: {problem}", query.node);
+        start_problems.extend(report.details.start_problems.iter().map(describe));
+    }
+    if !start_problems.is_empty() {
+        return StopVerdict::NotYet(start_problems);
+    }
+
     let stopped_ids: BTreeSet<NodeId> = stopped.iter().map(ClusterHash::node_id).collect();
     let mut unavailable = stopped_ids.clone();
     let mut problems = Vec::new();

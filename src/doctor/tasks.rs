@@ -13,15 +13,10 @@ pub(super) fn find(queries: &[QueryResult], other: &[Finding]) -> Vec<Finding> {
     let is_down = |finding: &&Finding| {
         matches!(finding.kind, Kind::MemberDown | Kind::AddressUnreachable | Kind::StorageUnhealthy)
     };
+    let tasks: Vec<&Task> = responders(queries).flat_map(|(_, report)| &report.details.tasks).collect();
     let mut findings = Vec::new();
     for query in queries {
         let member = &query.node;
-        // An absence can last for days, and delayed settling needs no action beyond the member's own findings.
-        let is_out_of_date =
-            other.iter().any(|finding| finding.kind == Kind::MemberOutOfDate && finding.nodes.contains(member));
-        let tasks = responders(queries).flat_map(|(_, report)| &report.details.tasks);
-        let tasks: Vec<&Task> = tasks.filter(|task| !(is_out_of_date && is_settling(task))).collect();
-
         if other.iter().filter(is_down).any(|finding| finding.nodes.contains(member)) {
             let mut prefixes = MemberProblem::ALL.map(|problem| problem.describe(member)).to_vec();
             prefixes.push(format!("{member} has data to fetch"));
@@ -33,11 +28,6 @@ pub(super) fn find(queries: &[QueryResult], other: &[Finding]) -> Vec<Finding> {
         }
     }
     findings
-}
-
-/// Checks whether a task recovers the consensus promises that its node forgot in a restart.
-fn is_settling(task: &Task) -> bool {
-    task.id.starts_with("settle-")
 }
 
 /// Reports the tasks with a reason that begins with one of the `prefixes`.
@@ -54,16 +44,12 @@ fn waiting_for(member: &NodeName, tasks: &[&Task], prefixes: &[String], remedy: 
     };
     let is_change = |task: &&Task| matches!(task.kind, TaskKind::Rebalance | TaskKind::Copy);
     let subject = if tasks.iter().any(is_change) { "the ownership change" } else { "the repair of some partitions" };
-    let mut evidence = format!("waiting tasks: {}", list(tasks.iter().map(describe)));
-    if tasks.iter().copied().any(is_settling) {
-        evidence.push_str("; until promises are recovered, some requests take extra round trips");
-    }
     Some(Finding {
         kind: Kind::TaskWaiting,
         severity: Severity::Warning,
         nodes: vec![member.clone()],
         summary: format!("{subject} is waiting for {member}"),
-        evidence,
+        evidence: format!("waiting tasks: {}", list(tasks.iter().map(describe))),
         remedy: format!("{remedy}; `dynamomini tasks list` has the details"),
     })
 }

@@ -8,12 +8,13 @@ use dynamomini_model::types::{
 };
 use dynamomini_placement::cluster_info::{ClusterInfo, MemberInfo};
 use dynamomini_placement::layout::Layout;
+use dynamomini_placement::redis_routes::SettingConflict;
 use dynamomini_placement::view::ClusterView;
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::examine::{
-    AlertKind, CertificateExpiry, ConnectFailure, DiskSpace, FailingJob, LargestGroup, LinkReport, NEVER_HEARD_MS,
-    NodeDetails, NodeReport, NotReady, NotReadyCause, OpenFiles, OutOfDateMember, PeerReport, QuotaUsage, RepairState,
-    SiblingWarning, StorageAlert,
+    AlertKind, BackupAge, CertificateExpiry, ConnectFailure, DiskSpace, FailingJob, LargestGroup, LinkReport,
+    NEVER_HEARD_MS, NodeDetails, NodeReport, NotReady, NotReadyCause, OpenFiles, OutOfDateMember, PeerReport,
+    QuotaUsage, RedisConnections, RepairState, SiblingWarning, StorageAlert,
 };
 use dynamomini_wire::gc::GcReport;
 use dynamomini_wire::gossip::MemberState;
@@ -104,6 +105,36 @@ fn assert_finding(finding: &Finding, kind: Kind, severity: Severity, nodes: &[&s
     assert_eq!((finding.kind, finding.severity, &*about), (kind, severity, nodes), "{finding:#?}");
     let text = format!("{}\n{}\n{}", finding.summary, finding.evidence, finding.remedy);
     fragments.iter().for_each(|fragment| assert!(text.contains(fragment), "{fragment:?} is not in {text}"));
+}
+
+#[test]
+fn only_a_scheduled_backup_becomes_overdue() {
+    const DAY_MS: u64 = 86_400_000;
+    let age = |days, limit: Option<u64>| {
+        Some(BackupAge { age_ms: days * DAY_MS, overdue_after_ms: limit.map(|days| days * DAY_MS) })
+    };
+    for (last_backup, is_overdue, has_note) in [
+        (None, false, true),
+        (age(1, None), false, false),
+        (age(8, None), false, true),
+        (age(8, Some(9)), false, false),
+        (age(2, Some(1)), true, false),
+    ] {
+        let mut queries = ["n1", "n2"].map(healthy);
+        report(&mut queries[0]).details.last_backup = last_backup;
+        let kinds: Vec<Kind> = examine(&queries).iter().map(|finding| finding.kind).collect();
+        assert_eq!(kinds, Vec::from_iter(is_overdue.then_some(Kind::BackupOverdue)), "{last_backup:?}");
+        assert_eq!(crate::backups::note(&queries).is_some(), has_note, "{last_backup:?}");
+    }
+}
+
+#[test]
+fn differing_routes_name_the_setting() {
+    let conflict =
+        SettingConflict { name: "redis.prefixes".to_owned(), own: String::new(), cluster: "lock:=locks".to_owned() };
+    let finding = single_finding(|report| report.details.route_conflicts = vec![conflict]);
+    let fragments = ["redis.prefixes on n1 differs", "not set on n1, and \"lock:=locks\" for the cluster"];
+    assert_finding(&finding, Kind::SettingsDiffer, Severity::Critical, &["n1"], &fragments);
 }
 
 #[test]
@@ -533,8 +564,7 @@ fn findings_are_sorted_by_severity() {
         report(&mut queries[1]).details.disk = Some(DiskSpace { free: 0, total: 100 });
         report(&mut queries[2]).storage.health = StorageHealth::Slow;
     });
-    let kinds: Vec<Kind> = findings.iter().map(|finding| finding.kind).collect();
-    assert_eq!(kinds, [Kind::DiskAlmostFull, Kind::StorageUnhealthy, Kind::OpenFileLimit]);
+    assert_eq!(kinds(&findings), [Kind::DiskAlmostFull, Kind::StorageUnhealthy, Kind::OpenFileLimit]);
 }
 
 #[test]
@@ -586,13 +616,13 @@ fn out_of_date_member_is_taken_from_the_newest_catalog() {
 }
 
 #[test]
-fn findings_before_and_after_a_member_is_out_of_date() {
+fn absent_member_is_one_finding_before_and_after_it_is_out_of_date() {
     let settling = Task {
-        id: "settle-n1".to_owned(),
+        id: "restart-n1".to_owned(),
         kind: TaskKind::Repair,
         node: name("n1"),
         state: TaskState::Running,
-        what: "n1 recovers its consensus promises".to_owned(),
+        what: "n1 completes its recovery from a restart".to_owned(),
         change: 0,
         done: 0,
         total: 0,
@@ -603,26 +633,98 @@ fn findings_before_and_after_a_member_is_out_of_date() {
         ended_ms: 0,
         waits_for: vec![MemberProblem::Down.describe(&name("n3"))],
     };
-    let findings = |is_out_of_date: bool| {
-        examine_with(|queries| {
+    let diagnosis = |is_out_of_date: bool| {
+        diagnose_with(|queries| {
             queries[2].report = Err("no response".to_owned());
             report(&mut queries[0]).details.tasks.push(settling.clone());
             for query in &mut queries[..2] {
-                report(query).peers.push(unreached("n3", MemberState::Failed));
-                report(query).out_of_date =
-                    is_out_of_date.then(|| OutOfDateMember { name: name("n3"), is_returning: false });
+                let report = report(query);
+                report.peers.push(unreached("n3", MemberState::Failed));
+                report.out_of_date = is_out_of_date.then(|| OutOfDateMember { name: name("n3"), is_returning: false });
+                report.details.gc =
+                    GcReport { tombstones: 70, blocked: (!is_out_of_date).then(|| "n3 is down".to_owned()) };
             }
         })
     };
 
-    let before = findings(false);
-    assert_finding(&before[0], Kind::MemberDown, Severity::Critical, &["n3"], &["storage.out_of_date_after_ms"]);
-    assert_finding(&before[1], Kind::TaskWaiting, Severity::Warning, &["n3"], &["extra round trips"]);
+    let before = diagnosis(false);
+    assert_eq!(kinds(&before.merged), [Kind::TombstonesBlocked, Kind::TaskWaiting]);
+    let fragments = ["storage.out_of_date_after_ms", "70 on n1", "recovery from a restart"];
+    assert_finding(&only(before.findings), Kind::MemberDown, Severity::Critical, &["n3"], &fragments);
 
-    let after = findings(true);
-    let kinds: Vec<Kind> = after.iter().map(|finding| finding.kind).collect();
-    assert_eq!(kinds, [Kind::MemberDown, Kind::MemberOutOfDate]);
-    assert!(!after[0].remedy.contains("out of date"), "{}", after[0].remedy);
+    let after = only(diagnosis(true).findings);
+    assert_finding(&after, Kind::MemberDown, Severity::Critical, &["n3"], &["n3 is out of date after a long absence"]);
+    assert!(!after.remedy.contains("out of date"), "{}", after.remedy);
+}
+
+/// Like `examine_with`, but also merges the findings.
+fn diagnose_with(change: impl FnOnce(&mut [QueryResult])) -> Diagnosis {
+    let nodes = ["n1", "n2", "n3"];
+    let mut queries = nodes.map(healthy);
+    change(&mut queries);
+    diagnose(&cluster_view(&nodes, NamespacePolicy::default()), &queries)
+}
+
+fn kinds(findings: &[Finding]) -> Vec<Kind> {
+    findings.iter().map(|finding| finding.kind).collect()
+}
+
+#[test]
+fn full_disk_is_one_finding_unless_it_is_another_node_that_rejects_writes() {
+    let findings = |read_only: usize| {
+        let diagnosis = diagnose_with(|queries| {
+            report(&mut queries[0]).details.disk = Some(DiskSpace { free: 0, total: 100 });
+            report(&mut queries[read_only]).storage.health = StorageHealth::ReadOnly;
+        });
+        diagnosis.findings
+    };
+    assert_finding(&only(findings(0)), Kind::StorageUnhealthy, Severity::Critical, &["n1"], &["0 B of 100 B are free"]);
+    assert_eq!(kinds(&findings(1)), [Kind::StorageUnhealthy, Kind::DiskAlmostFull]);
+}
+
+#[test]
+fn wrong_clock_is_as_severe_as_the_unreadiness_that_it_causes() {
+    let diagnosis = diagnose_with(|queries| {
+        let report = report(&mut queries[0]);
+        report.details.wall_ms += 5_000;
+        report.not_ready.push(NotReady::new(NotReadyCause::Other, "the clock is ahead"));
+    });
+    assert_finding(&only(diagnosis.findings), Kind::ClockSkew, Severity::Critical, &["n1"], &["n1 is not ready"]);
+}
+
+#[test]
+fn redis_listener_is_reported_from_nine_tenths_of_its_limit() {
+    let findings = |open| {
+        let connections = RedisConnections { open, limit: 100, rejected: 7 };
+        examine_with(|queries| report(&mut queries[0]).details.redis_connections = Some(connections))
+    };
+    assert_eq!(findings(89), []);
+    assert_finding(&only(findings(90)), Kind::RedisConnections, Severity::Warning, &["n1"], &["90 of 100"]);
+    assert_finding(&only(findings(100)), Kind::RedisConnections, Severity::Critical, &["n1"], &["rejects new"]);
+}
+
+#[test]
+fn redis_certificate_has_its_own_remedy() {
+    let finding = single_finding(|report| report.details.redis_certificates.push(certificate("CN=redis", true, 5)));
+    let fragments = ["the Redis certificate of n1 expires in 5", "redis.tls_cert"];
+    assert_finding(&finding, Kind::CertificateExpiry, Severity::Warning, &["n1"], &fragments);
+}
+
+#[test]
+fn unusable_files_are_one_finding_and_prevent_only_the_stop_of_their_node() {
+    let nodes = ["n1", "n2", "n3"];
+    let mut queries = nodes.map(healthy);
+    report(&mut queries[1]).details.start_problems.push("line 3 is invalid".to_owned());
+    for query in &mut queries[..2] {
+        report(query).details.rejected_reloads.push("failed to reload".to_owned());
+    }
+    let fragments = ["n2 would not start again, and n1 failed to reload a file", "n2 reports: line 3"];
+    assert_finding(&only(examine(&queries)), Kind::FilesRejected, Severity::Warning, &["n1", "n2"], &fragments);
+
+    let view = cluster_view(&nodes, NamespacePolicy::default());
+    assert_eq!(check_stop(&view, &queries, &[name("n1")]), StopVerdict::Safe);
+    let reason = "n2 would not start again: line 3 is invalid".to_owned();
+    assert_eq!(check_stop(&view, &queries, &[name("n2")]), StopVerdict::NotYet(vec![reason]));
 }
 
 #[test]
@@ -750,7 +852,7 @@ fn cut_hides_only_the_job_failures_that_it_explains() {
         ("deliver a hint", id("n2").to_string(), true),
         ("deliver a hint", id("n4").to_string(), false),
         ("synchronize a partition", format!("partition 3 with {}", id("n5")), false),
-        ("make a member enforce the layout", "n6".to_owned(), false),
+        ("make a member adopt the new owners", "n6".to_owned(), false),
         ("complete a garbage collection round", String::new(), false),
     ] {
         let (view, mut queries) = two_sites();
@@ -807,12 +909,13 @@ fn silent_member_is_down_only_if_its_peers_agree() {
             report(query).peers.extend(seen_as.map(|state| recently(unreached("n6", state))));
         }
         let examination = Examination::new(&view, queries);
-        assert_eq!(examination.state(&name("n1")), "up");
-        examination.state(&name("n6")).to_owned()
+        assert_eq!(examination.state(&name("n1")).to_string(), "up");
+        examination.state(&name("n6")).to_string()
     };
     assert_eq!(state(None), "unreachable");
     assert_eq!(state(Some(MemberState::Alive)), "unreachable");
     assert_eq!(state(Some(MemberState::Failed)), "down");
+    assert_eq!(state(Some(MemberState::Left)), "stopped");
 }
 
 #[test]

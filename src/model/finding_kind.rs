@@ -28,6 +28,10 @@ pub enum Kind {
     MemoryLow,
     /// A Redis server may lose data.
     RedisLosesData,
+    /// A Redis listener rejects new connections, or soon will.
+    RedisConnections,
+    /// A node has failed to reload a file, or would not start with its current files.
+    FilesRejected,
     /// A certificate has expired or will expire soon.
     CertificateExpiry,
     /// A certificate revocation list was rejected or is overdue.
@@ -45,6 +49,8 @@ pub enum Kind {
     MemberOutOfDate,
     /// An atomic namespace serves no clients, because its restore has not finished.
     RestoreUnfinished,
+    /// The last successful backup is older than its schedule allows.
+    BackupOverdue,
     /// A namespace rejects new data because of its quota, or soon will.
     QuotaFull,
     /// A key group makes its owners much fuller than the other nodes.
@@ -71,7 +77,7 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds, in reporting order.
-    pub const ALL: [Self; 33] = [
+    pub const ALL: [Self; 36] = [
         Self::SiteUnreachable,
         Self::NoQuorum,
         Self::MemberDown,
@@ -85,6 +91,8 @@ impl Kind {
         Self::RecordsLost,
         Self::MemoryLow,
         Self::RedisLosesData,
+        Self::RedisConnections,
+        Self::FilesRejected,
         Self::CertificateExpiry,
         Self::RevocationList,
         Self::ClockSkew,
@@ -94,6 +102,7 @@ impl Kind {
         Self::TombstonesBlocked,
         Self::MemberOutOfDate,
         Self::RestoreUnfinished,
+        Self::BackupOverdue,
         Self::QuotaFull,
         Self::LargeGroup,
         Self::TaskWaiting,
@@ -123,6 +132,8 @@ impl Kind {
             Self::RecordsLost => "records_lost",
             Self::MemoryLow => "memory_low",
             Self::RedisLosesData => "redis_loses_data",
+            Self::RedisConnections => "redis_connections",
+            Self::FilesRejected => "files_rejected",
             Self::CertificateExpiry => "certificate_ends",
             Self::RevocationList => "revocation_list",
             Self::ClockSkew => "clock_wrong",
@@ -132,6 +143,7 @@ impl Kind {
             Self::TombstonesBlocked => "tombstones_blocked",
             Self::MemberOutOfDate => "member_out_of_date",
             Self::RestoreUnfinished => "restore_unfinished",
+            Self::BackupOverdue => "backup_overdue",
             Self::QuotaFull => "quota_full",
             Self::LargeGroup => "large_group",
             Self::TaskWaiting => "task_waiting",

@@ -28,6 +28,10 @@ pub(super) async fn serve(
             if let CatalogChange::Revocation(revocation) = &mut change {
                 revocation.attribute(from.name(), core.env.wall_ms());
             }
+            // A backup from a host whose clock is ahead must not put off the next one.
+            if let CatalogChange::Backup(backup) = &mut change {
+                backup.started_ms = backup.started_ms.min(core.env.wall_ms());
+            }
             if let CatalogChange::AlterNamespace { namespace, settings } = &change {
                 if settings.atomic == Some(true) {
                     conversion::check_keys(core.clone(), namespace.clone(), settings.force, deadline).await?;

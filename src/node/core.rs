@@ -1,6 +1,7 @@
 //! The state that a node's services share.
 
 use std::ops::Deref;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
 use dynamomini_atomic::AtomicNamespaces;
@@ -13,6 +14,7 @@ use dynamomini_model::types::{Namespace, NodeId};
 use dynamomini_ownership::Rebalancer;
 use dynamomini_placement::layout::Layout;
 use dynamomini_repair::Repairer;
+use dynamomini_transport::tls::ServerCertificate;
 use tokio::time::Instant;
 
 use crate::activity::ActivityHistory;
@@ -28,6 +30,7 @@ use crate::rate_limit::RateLimiter;
 use crate::redis_limitations::RedisLimitations;
 use crate::redis_meters::RedisMeters;
 use crate::report_cache::ReportCache;
+use crate::route_check::RouteCheck;
 use crate::timeouts::Timeouts;
 use crate::watch::Watchers;
 
@@ -46,6 +49,7 @@ pub(crate) struct Core {
     pub(crate) conflict_changes: ConflictChanges,
     /// The namespaces in the setting `redis.databases`.
     pub(crate) redis_databases: OnceLock<Vec<Namespace>>,
+    pub(crate) route_check: RouteCheck,
     pub(crate) timeouts: Timeouts,
     /// Holds client requests after startup and after a pause, until the node has caught up with its peers.
     pub(crate) client_gate: ClientGate,
@@ -61,6 +65,10 @@ pub(crate) struct Core {
     pub(crate) process: ProcessHost,
     /// Limits the wait of a report for the free space of the disk.
     pub(crate) disk: DiskWait,
+    /// Limits the wait of a report for the check of the configuration, which may be on another disk.
+    pub(crate) config_disk: DiskWait,
+    /// Whether the node is about to shut down. It still serves requests, but is not ready.
+    pub(crate) is_draining: AtomicBool,
     pub(crate) slow_log: LogLimiter,
     pub(crate) redis_meters: Arc<RedisMeters>,
     pub(crate) redis_limitations: Arc<RedisLimitations>,
@@ -68,6 +76,8 @@ pub(crate) struct Core {
     pub(crate) pubsub: Arc<Relay>,
     /// The `host:port` of the node's Redis listener. It is set when that listener starts serving.
     pub(crate) redis_address: OnceLock<String>,
+    /// The certificate that the Redis listener presents instead of the node's.
+    pub(crate) redis_certificate: parking_lot::Mutex<Option<Arc<ServerCertificate>>>,
     /// The master that the Redis listener names to Sentinel clients.
     pub(crate) sentinel_vote: parking_lot::Mutex<Option<NodeId>>,
     /// The client activity of the last hour.

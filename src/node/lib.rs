@@ -37,6 +37,8 @@ mod redis_meters;
 mod report_cache;
 mod request;
 mod rights;
+mod route_check;
+mod route_job;
 mod serve;
 mod status;
 mod tasks;
@@ -46,6 +48,7 @@ mod watch;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -69,6 +72,7 @@ use dynamomini_ownership::{JoinRole, Ownership, Rebalancer};
 use dynamomini_placement::catalog::Catalog;
 use dynamomini_placement::layout::Layout;
 pub use dynamomini_placement::redis_mapping::RedisMapping;
+pub use dynamomini_placement::redis_routes::RedisRoutes;
 use dynamomini_placement::view::{ClusterView, ViewError};
 pub use dynamomini_repair::recovery::{ClusterMapping, Founding};
 use dynamomini_repair::{Repairer, recovery};
@@ -80,7 +84,7 @@ use dynamomini_replica::trees::Trees;
 use dynamomini_replica::{Replica, ReplicaSettings, trees};
 use dynamomini_storage::{Engine, MemoryProbe, MemoryUsage, StoreError};
 use dynamomini_transport::link::LinkSettings;
-use dynamomini_transport::tls::TlsError;
+use dynamomini_transport::tls::{ServerCertificate, TlsError};
 use dynamomini_transport::{Endpoint, Identity, TlsMaterial};
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::gossip::MembersReport;
@@ -372,12 +376,16 @@ impl Node {
             headroom,
             process,
             disk: DiskWait::default(),
+            config_disk: DiskWait::default(),
+            is_draining: AtomicBool::new(false),
             slow_log: LogLimiter::new(limits::SLOW_LOGGED_PER_SECOND, Duration::from_secs(1)),
             redis_meters,
             redis_limitations: Arc::default(),
             client_lister: ClientLister::new(),
             redis_address: OnceLock::new(),
             redis_databases: OnceLock::new(),
+            route_check: route_check::RouteCheck::default(),
+            redis_certificate: parking_lot::Mutex::new(None),
             sentinel_vote: parking_lot::Mutex::new(None),
             reports: ReportCache::default(),
             timeouts,
@@ -418,6 +426,14 @@ impl Node {
     /// Records the setting `redis.databases`, which imports, exports and backups ask for. Only the first call has an effect.
     pub fn set_redis_databases(&self, namespaces: Vec<Namespace>) {
         self.core.redis_databases.get_or_init(|| namespaces);
+    }
+
+    /// Starts to compare the routes of this node's Redis listener with the cluster's. Call this before the listener serves
+    /// clients. Only the first call has an effect.
+    pub fn check_redis_routes(&self, routes: RedisRoutes) {
+        if self.core.route_check.own.set(routes.clone()).is_ok() {
+            self.core.env.job("catalog", route_job::run(self.core.clone(), routes));
+        }
     }
 
     /// Returns a read-only handle to the node, which stays usable during shutdown.
@@ -480,6 +496,11 @@ impl Node {
         Ok(announced.ok_or(RenewError::Busy)??)
     }
 
+    /// Sets the certificate that the Redis listener presents on new connections, instead of the node's.
+    pub fn set_redis_certificate(&self, certificate: ServerCertificate) {
+        *self.core.redis_certificate.lock() = Some(Arc::new(certificate));
+    }
+
     /// Returns this node's layout and its progress in any ownership change.
     pub fn layout(&self) -> LayoutReport {
         self.core.rebalancer.show()
@@ -497,6 +518,11 @@ impl Node {
     /// This process should then exit. If there is no such conflict, the future never completes.
     pub async fn lost_name_conflict(&self) {
         self.core.gossip.lost_name_conflict.cancelled().await;
+    }
+
+    /// Makes the node report that it is not ready, so that load balancers move away before it shuts down. It keeps serving.
+    pub fn start_draining(&self) {
+        self.core.is_draining.store(true, Ordering::Relaxed);
     }
 
     /// Shuts down gracefully. The node notifies the other members, stops accepting requests, and completes the requests

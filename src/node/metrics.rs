@@ -48,6 +48,7 @@ pub(crate) async fn read(core: &Arc<Core>) -> Vec<Family> {
     families.push(rate_limited(&core.rate_limiter));
     families.extend(jobs(&core.env));
     families.extend(layout(core));
+    families.push(last_backup(core));
     families.extend(tombstones(core));
     families.extend(quotas(core).into_iter().filter(|family| !family.samples.is_empty()));
     families.extend(site_lag(core));
@@ -93,20 +94,32 @@ fn node_info(core: &Core) -> Vec<Family> {
 
     let help = "Time by which this node's certificates should be renewed.";
     let chain = core.peers.endpoint().chain();
-    let timestamp_s = chain.iter().map(|link| renewal_deadline(link.not_before_s, link.not_after_s)).min().unwrap_or(0);
+    let redis = core.redis_certificate.lock().clone();
+    let links = chain.iter().chain(redis.iter().flat_map(|certificate| certificate.chain_links()));
+    let timestamp_s = links.map(|link| renewal_deadline(link.not_before_s, link.not_after_s)).min().unwrap_or(0);
     let timestamp_s = u64::try_from(timestamp_s).unwrap_or(0);
     families.push(Family::gauge("dynamomini_certificate_renewal_timestamp_seconds", help, timestamp_s));
+
+    let help = "Certificates and users files whose latest reload has failed.";
+    let rejected = to_u64(core.process.host.rejected_reloads().len());
+    families.push(Family::gauge("dynamomini_rejected_reloads", help, rejected));
     families
 }
 
 /// Returns the number of health findings by kind.
 async fn findings(core: &Arc<Core>) -> Family {
-    let findings = &examine::cached_examination(core).await.diagnosis.findings;
-    let help = "Findings of `doctor`, by kind.";
+    let diagnosis = &examine::cached_examination(core).await.diagnosis;
+    let help = "Findings of `doctor`, by kind, including those that it shows as part of another.";
     FindingKind::ALL.into_iter().fold(Family::new("dynamomini_findings", help), |family, kind| {
-        let count = findings.iter().filter(|finding| finding.kind == kind).count();
+        let count = diagnosis.findings.iter().chain(&diagnosis.merged).filter(|finding| finding.kind == kind).count();
         family.with([("finding", kind.as_str())], Value::Gauge(to_u64(count) as f64))
     })
+}
+
+fn last_backup(base: &NodeHandles) -> Family {
+    let help = "Start of the last successful backup of all namespaces, or 0 if there has been none.";
+    let started_s = base.views.catalog().last_backup.map_or(0, |backup| backup.started_ms / 1_000);
+    Family::gauge("dynamomini_last_backup_timestamp_seconds", help, started_s)
 }
 
 /// Returns the request counts and latencies. Every label combination is exported from the start, with a value of zero,

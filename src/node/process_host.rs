@@ -1,4 +1,4 @@
-//! The hooks through which a node reads resource usage from its process and controls its log.
+//! The hooks through which a node reads resource usage and the state of its files from its process, and controls its log.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -37,6 +37,16 @@ pub trait Host: Send + Sync + 'static {
     /// Returns the absolute path of the data directory, if the node has one.
     fn data_dir(&self) -> Option<PathBuf> {
         None
+    }
+
+    /// Returns the problems that would keep the process from starting again with its current files. This may block.
+    fn start_problems(&self, _now_ms: u64) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Returns the errors of the files whose latest reload has failed.
+    fn rejected_reloads(&self) -> Vec<String> {
+        Vec::new()
     }
 
     /// Returns the current log filters.

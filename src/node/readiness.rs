@@ -4,6 +4,7 @@
 //! counts only if other nodes are likely to be better off.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
 use dynamomini_common::clock_skew::describe_clock_skew;
 use dynamomini_doctor::Levels;
@@ -53,7 +54,7 @@ fn texts(reasons: Vec<NotReady>) -> Vec<String> {
 fn reasons(core: &Core, needs_space: impl Fn() -> bool, quorum_problems: Vec<String>) -> Vec<NotReady> {
     let base = &core.base;
     let mut reasons = Vec::new();
-    if base.env.is_stopping() {
+    if core.is_draining.load(Ordering::Relaxed) || base.env.is_stopping() {
         reasons.push("the node is shutting down".to_owned());
     }
 

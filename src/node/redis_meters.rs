@@ -1,12 +1,16 @@
 //! The metrics of the Redis listener. A node without a listener reports them as zero.
 
+use std::sync::OnceLock;
+
 use dynamomini_common::labels;
-use dynamomini_common::meter::{Counter, Family, Value};
+use dynamomini_common::meter::{Counter, Family, Gauge, Value};
+use dynamomini_wire::examine::RedisConnections;
 
 labels! {
     /// The reason why a node closed a Redis connection.
     pub DisconnectReason {
         LoginTimeout => "login_timeout",
+        IdleTimeout => "idle_timeout",
         UnreadReplies => "unread_replies",
         SlowSubscriber => "slow_subscriber",
         MissedMessages => "missed_messages",
@@ -31,6 +35,12 @@ labels! {
 /// The counters that the Redis listener updates.
 #[derive(Debug, Default)]
 pub struct RedisMeters {
+    /// The open connections.
+    pub connections: Gauge,
+    /// The maximum number of connections. It is set when the listener starts serving.
+    pub connections_max: OnceLock<usize>,
+    /// Connections that were rejected at that limit.
+    pub rejected_connections: Counter,
     /// Attempts to authenticate with a wrong name or password.
     pub failed_logins: Counter,
     /// Messages published through this node.
@@ -60,7 +70,22 @@ impl RedisMeters {
         &self.script_aborts[reason as usize]
     }
 
+    /// Returns the state of the connections, or `None` if the node has no listener.
+    pub(super) fn connection_report(&self) -> Option<RedisConnections> {
+        Some(RedisConnections {
+            open: self.connections.get() as u64,
+            limit: *self.connections_max.get()? as u64,
+            rejected: self.rejected_connections.get(),
+        })
+    }
+
     pub(super) fn families(&self) -> Vec<Family> {
+        let limit = self.connections_max.get().copied().unwrap_or(0);
+        let gauges = [
+            Family::gauge("dynamomini_redis_connections", "Open Redis connections.", self.connections.get() as u64),
+            Family::gauge("dynamomini_redis_connections_max", "The setting redis.max_connections.", limit as u64),
+        ];
+
         let help = "Scripts from this node's clients that were aborted and wrote nothing, by reason.";
         let mut aborts = Family::new("dynamomini_redis_script_aborts_total", help);
         for reason in ScriptAbortReason::ALL {
@@ -75,6 +100,11 @@ impl RedisMeters {
         }
 
         let counters = [
+            (
+                "dynamomini_redis_rejected_connections_total",
+                "Redis connections that were rejected at the limit.",
+                &self.rejected_connections,
+            ),
             ("dynamomini_redis_scripts_total", "Scripts that clients have sent to this node.", &self.scripts),
             (
                 "dynamomini_redis_script_cache_misses_total",
@@ -104,6 +134,6 @@ impl RedisMeters {
             ),
         ];
         let counters = counters.map(|(name, help, counter)| Family::counter(name, help, counter.get()));
-        counters.into_iter().chain([disconnects, aborts]).collect()
+        gauges.into_iter().chain(counters).chain([disconnects, aborts]).collect()
     }
 }

@@ -132,15 +132,14 @@ pub(crate) fn check_release(name: &NodeName, release: Release, request: &Request
     }
 }
 
-/// Rejects a node of 0.5.0 while a namespace has key groups, because it would place their keys in the wrong partitions.
-pub(crate) fn check_groups(base: &NodeHandles, name: &NodeName, protocol: u8) -> Result<(), ServeError> {
+/// Rejects a node of 0.5.0 while the cluster uses a feature with which that release cannot run.
+pub(crate) fn check_features(base: &NodeHandles, name: &NodeName, protocol: u8) -> Result<(), ServeError> {
     if protocol >= GROUPS_PROTOCOL {
         return Ok(());
     }
-    match base.views.catalog().grouped().next() {
-        Some(namespace) => Err(ServeError::Forbidden(format!(
-            "node {name} is too old to run in this cluster, because namespace {namespace} has key groups; upgrade it to \
-             0.6.0"
+    match base.views.catalog().feature_of_0_6() {
+        Some(feature) => Err(ServeError::Forbidden(format!(
+            "node {name} is too old to run in this cluster, because {feature}; upgrade it to 0.6.0"
         ))),
         None => Ok(()),
     }

@@ -83,13 +83,20 @@ impl Rebalancer {
 
             if let CatalogChange::CreateNamespace { settings, .. } = &mut change
                 && settings.groups != Some(false)
-                && let Some(member) = self.member_without_groups().await?
+                && let Some(member) = self.member_of_0_5().await?
             {
                 if settings.groups == Some(true) {
                     let text = format!("key groups need release 0.6.0 on all members; upgrade {member} first");
                     return Ok(Err(CatalogError::Invalid(text)));
                 }
                 settings.groups = Some(false);
+            }
+
+            if matches!(change, CatalogChange::User(_))
+                && let Some(member) = self.member_of_0_5().await?
+            {
+                let text = format!("users in the catalog need release 0.6.0 on all members; upgrade {member} first");
+                return Ok(Err(CatalogError::Invalid(text)));
             }
 
             let new_name = match &change {
@@ -129,19 +136,19 @@ impl Rebalancer {
         })
     }
 
-    /// Returns a member that is known to run 0.5.0, which would place the keys of a group in the wrong partitions. A member
-    /// whose release is unknown does no harm: if it returns with 0.5.0, it is rejected and never gets the catalog.
-    async fn member_without_groups(&self) -> Result<Option<NodeName>, ServeError> {
+    /// Returns a member that is known to run 0.5.0, and therefore stands in the way of key groups and users. A member whose
+    /// release is unknown does no harm: if it returns with 0.5.0, it is rejected and never gets the catalog.
+    async fn member_of_0_5(&self) -> Result<Option<NodeName>, ServeError> {
         let view = self.view();
         let gossiped = self.gossip.report().await?.members;
-        let lacks_groups = |node: &NodeId| match self.peer(*node).protocol() {
+        let is_old = |node: &NodeId| match self.peer(*node).protocol() {
             Some(protocol) => protocol < GROUPS_PROTOCOL,
             None => {
                 let name = view.name_of(*node);
                 gossiped.iter().any(|member| member.name == name && member.software.starts_with("0.5."))
             }
         };
-        Ok(view.others().find(lacks_groups).map(|node| view.name_of(node)))
+        Ok(view.others().find(is_old).map(|node| view.name_of(node)))
     }
 
     /// Returns the members that have not confirmed the last drop of a namespace with this name.

@@ -71,7 +71,7 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
         // Enforce the layout. From now on, this node rejects requests that use an earlier layout. The call also waits
         // for the requests that are already in flight.
         let enforced = rebalancer.enforce(view.version()).await;
-        track("enforce the layout", "", &enforced);
+        track("adopt the new owners", "", &enforced);
         if enforced.is_err() {
             continue;
         }

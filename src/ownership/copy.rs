@@ -121,7 +121,7 @@ async fn copy_for_absent(rebalancer: &Arc<Rebalancer>, view: &Arc<ClusterView>, 
 async fn copy(rebalancer: &Arc<Rebalancer>, view: &Arc<ClusterView>, mut targets: Vec<GainedTree>) -> Option<Epoch> {
     // Deletions started under an earlier layout must finish before the local trees can be trusted.
     let enforced = rebalancer.enforce(view.version()).await;
-    track("enforce the layout", "", &enforced);
+    track("adopt the new owners", "", &enforced);
     enforced.ok()?;
 
     let epoch = rebalancer.replica.epoch();
@@ -282,7 +282,7 @@ async fn enforcing_owners(rebalancer: &Rebalancer, view: &ClusterView, gained: &
             LayoutReply::Report(report) if report.confirmed >= view.version() => Ok(()),
             _ => Err("the owner has not enforced the layout yet".to_owned()),
         });
-        track("make an owner enforce the layout", &name, &enforced);
+        track("make an owner adopt the new owners", &name, &enforced);
         if enforced.is_ok() {
             ready.insert(owner);
         }
@@ -298,7 +298,7 @@ async fn open_promises(base: &NodeHandles, owners: &mut BTreeSet<NodeId>) -> Vec
     for owner in owners.clone() {
         let options = CallOptions::internal(limits::FENCE_TIMEOUT);
         let fenced = base.peers.open_promises(owner, options).await;
-        track("get an owner's consensus promises", owner, &fenced);
+        track("get the unfinished writes of an owner", owner, &fenced);
         match fenced {
             Ok(fenced) => promises.push(fenced),
             Err(_) => _ = owners.remove(&owner),

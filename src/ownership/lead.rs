@@ -246,7 +246,7 @@ impl Leader {
                 response.map(drop).map_err(|error| error.reason.text)
             };
 
-            track("make a member enforce the layout", name, &outcome);
+            track("make a member adopt the new owners", name, &outcome);
         }))
         .await;
     }

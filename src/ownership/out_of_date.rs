@@ -80,8 +80,8 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
                 track("remove the entry of a former member", "", &remove_entry(rebalancer, &view, entry).await);
             }
         } else if let Some(member) = view.catalog().absent_member() {
-            track("mark the absent member in the store", "", &mark_absent(&rebalancer.repairer, member).await);
-            track("become a witness for the absent member", "", &witness_absence(rebalancer, &view).await);
+            track("record the absence of a member in the store", "", &mark_absent(&rebalancer.repairer, member).await);
+            track("confirm the absence of a member", "", &witness_absence(rebalancer, &view).await);
         }
         let Some(out_of_date_after) = rebalancer.out_of_date_after else {
             wait_idle(

@@ -1,8 +1,8 @@
 //! Persistence of the layout, the catalog and this node's vote.
 //!
 //! The layout and the vote each have a file. The catalog is the last field of both, so it is
-//! written atomically with the layout that it belongs to. It is an [appended field](StoredFields), as are its quotas,
-//! keyspace events, out-of-date member and choices.
+//! written atomically with the layout that it belongs to. It is an [appended field](StoredFields), as are the
+//! fields that the catalog has gained since.
 
 use std::io;
 use std::path::Path;
@@ -62,14 +62,17 @@ impl SavedVote {
 }
 
 fn serialize_catalog<S: Serializer>(catalog: &Arc<Catalog>, serializer: S) -> Result<S::Ok, S::Error> {
-    (catalog, &catalog.quotas, catalog.keyspace_events, catalog.out_of_date, &catalog.choices).serialize(serializer)
+    with_appended_fields(catalog).serialize(serializer)
 }
 
 fn serialize_optional_catalog<S: Serializer>(catalog: &Option<Arc<Catalog>>, serializer: S) -> Result<S::Ok, S::Error> {
-    catalog
-        .as_ref()
-        .map(|catalog| (catalog, &catalog.quotas, catalog.keyspace_events, catalog.out_of_date, &catalog.choices))
-        .serialize(serializer)
+    catalog.as_deref().map(with_appended_fields).serialize(serializer)
+}
+
+/// Returns a catalog and the fields that follow it, in their stored order.
+fn with_appended_fields(catalog: &Catalog) -> impl Serialize {
+    let Catalog { quotas, keyspace_events, out_of_date, choices, users, redis_routes, last_backup, .. } = catalog;
+    (catalog, quotas, keyspace_events, out_of_date, choices, users, redis_routes, last_backup)
 }
 
 /// Completes a catalog with the fields that follow it.
@@ -78,6 +81,9 @@ fn complete_catalog(mut catalog: Catalog, fields: &mut StoredFields<'_>) -> post
     catalog.keyspace_events = fields.appended_or_default()?;
     catalog.out_of_date = fields.appended_or_default()?;
     catalog.choices = fields.appended_or_default()?;
+    catalog.users = fields.appended_or_default()?;
+    catalog.redis_routes = fields.appended_or_default()?;
+    catalog.last_backup = fields.appended_or_default()?;
     Ok(Arc::new(catalog))
 }
 
@@ -132,7 +138,8 @@ pub(super) async fn save<T: Serialize>(
 mod tests {
     use dynamomini_model::event_flags::EventFlags;
     use dynamomini_model::types::NodeId;
-    use dynamomini_placement::catalog::{Choices, OutOfDate};
+    use dynamomini_placement::catalog::users::{User, UserChange};
+    use dynamomini_placement::catalog::{Choices, LastBackup, OutOfDate};
     use dynamomini_placement::layout::Change;
     use futures_util::FutureExt;
 
@@ -156,7 +163,17 @@ mod tests {
         let out_of_date = Some(OutOfDate { member: NodeId(7), since: 4, is_returning: true });
         let one_copy = Change::Copies { namespace: Default::default(), n: 1 };
         let choices = Choices::default().after(&one_copy, false, &Layout::default());
-        let catalog = Arc::new(Catalog { version: 4, keyspace_events, out_of_date, choices, ..Catalog::default() });
+        let add_user = UserChange::Add { name: "app".to_owned(), user: User::new(None, vec!["*:get".to_owned()]) };
+        let catalog = Arc::new(Catalog {
+            version: 4,
+            keyspace_events,
+            out_of_date,
+            choices,
+            users: add_user.apply(&Default::default()).unwrap(),
+            redis_routes: Some(Default::default()),
+            last_backup: Some(LastBackup { started_ms: 5, overdue_after_ms: Some(6) }),
+            ..Catalog::default()
+        });
         let released = (Layout { version: 5, ..Layout::default() }, true, 3_u64, Some(Epoch(2)));
         let saved = SavedLayout::decode(&postcard::to_stdvec(&released).unwrap()).unwrap();
         assert_eq!((saved.layout.version, saved.copied_in, saved.catalog.version), (5, Some(Epoch(2)), 0));

@@ -84,7 +84,7 @@ fn with_progress(task: Task, progress: WorkProgress) -> Task {
 
 fn change_task(rebalancer: &Rebalancer, layout: &Layout, since: u64) -> Task {
     let what: Vec<String> = layout.differences().iter().map(Change::describe).collect();
-    let stage = layout.stage().map_or("settled", Stage::as_str);
+    let stage = layout.stage().map_or("finished", Stage::describe);
     Task {
         what: format!("{} ({stage})", what.join("; ")),
         began_ms: rebalancer.ownership.state().change_began_ms,

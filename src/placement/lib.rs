@@ -15,6 +15,7 @@ pub mod plan;
 pub mod quorum;
 pub mod redis_databases;
 pub mod redis_mapping;
+pub mod redis_routes;
 pub mod ring;
 pub mod site_copies;
 pub mod view;

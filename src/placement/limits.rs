@@ -24,5 +24,9 @@ pub const RING_SEARCHES_FAILED_MAX: u32 = 8;
 
 /// Maximum number of keys that are revoked with `certs revoke`.
 pub const REVOCATIONS_MAX: usize = 2_000;
+/// Maximum encoded size of the users in the catalog. A user with one password and one grant takes about 130 bytes.
+pub const USERS_BYTES_MAX: usize = 256 * 1024;
+/// Number of removed users that the catalog remembers, so that users of the same names in a file stay disabled.
+pub const REMOVED_USERS_MAX: usize = 4_096;
 
 const _: () = assert!(2 * CATALOG_BYTES_MAX <= FRAME_MAX, "a catalog with a layout must fit a frame");

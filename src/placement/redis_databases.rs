@@ -19,11 +19,7 @@ pub struct RedisDatabases {
 impl RedisDatabases {
     /// Returns the namespace of a database.
     pub fn namespace(&self, number: u64) -> Namespace {
-        match usize::try_from(number).ok().and_then(|index| self.configured.get(index)) {
-            Some(namespace) => namespace.clone(),
-            None if number == 0 => self.mapping.namespace(),
-            None => Namespace::of_redis_database(number),
-        }
+        self.mapping.database(&self.configured, number)
     }
 
     /// Returns the lowest number of a database that has this namespace.

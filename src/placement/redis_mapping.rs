@@ -29,4 +29,13 @@ impl RedisMapping {
             Self::Separate => Namespace::of_redis_database(0),
         }
     }
+
+    /// Returns the namespace of a database, given the namespaces in `redis.databases`.
+    pub(crate) fn database(self, configured: &[Namespace], number: u64) -> Namespace {
+        match usize::try_from(number).ok().and_then(|index| configured.get(index)) {
+            Some(namespace) => namespace.clone(),
+            None if number == 0 => self.namespace(),
+            None => Namespace::of_redis_database(number),
+        }
+    }
 }

@@ -1,5 +1,5 @@
 //! Determines the identity of each connection's client. The identity is checked again whenever one of its inputs
-//! changes: the trust in the client's certificate, the users file, or the node's membership in the cluster.
+//! changes: the trust in the client's certificate, the users, or the node's membership in the cluster.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -18,7 +18,8 @@ use futures_util::future::select;
 use rustls::pki_types::CertificateDer;
 
 use crate::clients::{Client, ClientTable};
-use crate::users::{Login, Users};
+use crate::logins::{Login, Logins};
+use crate::users::Users;
 
 /// The identity name of clients on a listener without authentication.
 const ANONYMOUS_NAME: &str = "redis";
@@ -27,25 +28,26 @@ const ANONYMOUS_NAME: &str = "redis";
 #[derive(Debug)]
 pub(super) struct AccessControl {
     local: LocalClient,
-    users: Option<Users>,
+    pub(super) logins: Logins,
     clients: Arc<ClientTable>,
 }
 
 impl AccessControl {
     pub(super) fn new(local: LocalClient, users: Option<Users>, clients: Arc<ClientTable>) -> Arc<Self> {
-        Arc::new(Self { local, users, clients })
+        Arc::new(Self { logins: Logins::new(local.clone(), users), local, clients })
     }
 
     /// Runs the loop that signals all connections when the users change, or when this node is excluded from the cluster
     /// or readmitted.
     pub(super) async fn run(self: Arc<Self>) {
-        let users = self.users.clone().unwrap_or_default();
         loop {
-            let (exclusion, version) = (self.local.exclusion(), users.version());
+            let exclusion = self.local.exclusion();
+            let users_changed = self.logins.changed();
+            self.logins.warn_about_ignored_users();
             for client in self.clients.all() {
                 client.signal.raise();
             }
-            wait_idle(select(pin!(self.local.exclusion_changed(exclusion)), pin!(users.changed_from(version)))).await;
+            wait_idle(select(pin!(self.local.exclusion_changed(exclusion)), pin!(users_changed))).await;
         }
     }
 
@@ -56,7 +58,7 @@ impl AccessControl {
         }
     }
 
-    /// Registers an unencrypted connection.
+    /// Registers an unencrypted connection on a loopback address.
     pub(super) fn open(self: &Arc<Self>, id: u64, address: SocketAddr) -> Access {
         let client = self.clients.insert(id);
         // Raise the signal to force an initial check. That check rejects the connection if this node is excluded from
@@ -71,6 +73,13 @@ impl AccessControl {
             verdict: Verdict::default(),
             login: None,
         }
+    }
+
+    /// Registers an unencrypted connection that may come from any host.
+    pub(super) fn open_plaintext(self: &Arc<Self>, id: u64, address: SocketAddr) -> Access {
+        let mut access = self.open(id, address);
+        access.transport = Transport::Plaintext;
+        access
     }
 
     /// Registers a TLS connection. `chain` is empty if the client has presented no certificate.
@@ -112,6 +121,8 @@ impl AccessControl {
 #[derive(Debug)]
 enum Transport {
     Loopback,
+    /// Unencrypted TCP on which only users with a password may log in.
+    Plaintext,
     /// TLS without a client certificate.
     Tls,
     Certificate {
@@ -151,6 +162,11 @@ impl Access {
         poll_fn(|context| self.client.signal.poll(context)).await;
     }
 
+    /// Checks whether a user may log in on this connection.
+    pub(super) fn admits(&self, login: &Login) -> bool {
+        !matches!(self.transport, Transport::Plaintext) || self.control.logins.needs_password(login)
+    }
+
     /// Sets or clears the user that the client has authenticated as.
     pub(super) fn set_login(&mut self, login: Option<Login>) {
         self.login = login;
@@ -158,12 +174,14 @@ impl Access {
 
     /// Returns the client's current principal, or `None` if the client must authenticate.
     pub(super) fn principal(&self) -> Option<Principal> {
-        let identity = match (&self.control.users, &self.login, &self.transport) {
-            (Some(users), Some(login), _) => users.identity_of(login),
-            (_, _, Transport::Certificate { identity, .. }) => Some(identity.clone()),
-            (Some(users), ..) => users.anonymous(),
-            (None, _, Transport::Tls) => None,
-            (None, _, Transport::Loopback) => {
+        let logins = &self.control.logins;
+        let identity = match (&self.login, &self.transport) {
+            (Some(login), _) => logins.identity_of(login),
+            (None, Transport::Certificate { identity, .. }) => Some(identity.clone()),
+            (None, Transport::Plaintext) => None,
+            (None, _) if logins.has_users() => logins.anonymous(),
+            (None, Transport::Tls) => None,
+            (None, Transport::Loopback) => {
                 let permissions = Permissions::from_permissions(&Permission::ALL);
                 let everything = Grant { namespace: None, permissions, prefix: Vec::new() };
                 Identity::client(ANONYMOUS_NAME, Grants::new(vec![everything]).ok()?).ok()

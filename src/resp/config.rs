@@ -193,7 +193,7 @@ fn settings(server: &Server, database: usize) -> Vec<(&'static str, String)> {
     let mut settings = vec![
         ("appendonly", "yes".to_owned()),
         ("databases", server.databases.all().len().to_string()),
-        ("maxclients", limits::REDIS_CONNECTIONS_MAX.to_string()),
+        ("maxclients", server.settings.max_connections.to_string()),
         ("maxmemory", memory_limit.unwrap_or(0).to_string()),
         ("maxmemory-policy", server.local.view().catalog().quota(server.database(database)).eviction.to_string()),
         (KEYSPACE_EVENTS, events.unwrap_or_default().to_string()),
@@ -203,7 +203,7 @@ fn settings(server: &Server, database: usize) -> Vec<(&'static str, String)> {
         (SCRIPT_TIMEOUT, script_timeout.as_millis().to_string()),
         (SLOWLOG_THRESHOLD, server.slowlog.threshold_us().to_string()),
         (SLOWLOG_CAPACITY, server.slowlog.capacity().to_string()),
-        ("timeout", "0".to_owned()),
+        ("timeout", server.settings.idle_timeout.unwrap_or_default().as_millis().div_ceil(1_000).to_string()),
     ];
     settings.extend(ENCODING_SETTINGS.map(|(name, value)| (name, value.to_owned())));
     settings

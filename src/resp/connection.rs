@@ -40,7 +40,7 @@ use crate::session::ClientSession;
 use crate::state::{ConnectionState, ReplyMode};
 use crate::transaction::{Action, Transaction};
 use crate::window::{Admission, CompletedReply, Window};
-use crate::{atomic, dispatch, eval, late, limitation, limits, pubsub, rate_limit};
+use crate::{atomic, dispatch, eval, late, limitation, limits, pubsub, rate_limit, routes};
 
 /// The number of commands that are parsed before the connection lets other tasks run.
 const COMMANDS_PER_TURN: usize = 1024;
@@ -89,6 +89,8 @@ enum Timeout {
     Overdraft,
     /// A subscription cannot be confirmed, because most nodes are unreachable.
     Subscribe,
+    /// The client sends nothing, and is neither subscribed nor waiting for a reply.
+    Idle(Duration),
 }
 
 impl Timeout {
@@ -98,6 +100,7 @@ impl Timeout {
             Self::UnreadReplies | Self::Overdraft => limits::REDIS_UNREAD_TIMEOUT,
             Self::Subscribe => limits::PUBSUB_SUBSCRIBE_TIMEOUT,
             Self::Close => limits::REDIS_CLOSE_TIMEOUT,
+            Self::Idle(duration) => duration,
         }
     }
 
@@ -133,12 +136,14 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
 
     let server = &connection.session.server;
     server.local.wait_until_current().await;
-    if timeout(server.settings.timeout, server.databases.wait_until_known()).await.is_err() {
+    if timeout(server.settings.timeout, server.wait_until_initialized()).await.is_err() {
         connection
             .close_with(CommandError::prefixed("LOADING", "the store is empty, and the node awaits the other members"));
     }
     // A release during that wait does not count, because the client has had no chance to ask for the master.
     connection.session.access.take_release();
+    // The node may have learned of users in the meantime.
+    connection.session.update_principal();
     let result = connection.run().await;
     connection.is_muted = true;
     connection.session.subscriber = None;
@@ -226,6 +231,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 () = session.access.changed() => {}
                 timeout = expired(*timer) => self.on_timeout(timeout)?,
                 progress = transfer(stream, input, mode, output) => {
+                    self.timer.take_if(|(timeout, _)| matches!(timeout, Timeout::Idle(_)));
                     if progress? == Direction::Sent {
                         if self.session.subscriber.is_some() {
                             // The socket is read only when nothing can be written. Without this extra read, a steady
@@ -465,7 +471,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             (false, Stall::NeedsInput) => (ReadMode::Parse, Some(Timeout::Login)),
             (false, _) => (ReadMode::Paused, Some(Timeout::Login)),
             _ if self.session.closing => (ReadMode::Discard, (!self.output.is_flushed()).then_some(Timeout::Close)),
-            (_, Stall::NeedsInput) => (ReadMode::Parse, None),
+            (_, Stall::NeedsInput) => (ReadMode::Parse, self.idle_timeout()),
             (_, Stall::AwaitingForwarding) => (ReadMode::Paused, Some(Timeout::Subscribe)),
             // Only a read reveals that the client of a blocking command or a scan has disconnected.
             _ if (self.is_blocking() || self.is_scanning()) && !self.input.has_ended() && may_read_ahead() => {
@@ -484,6 +490,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         mode
     }
 
+    /// Returns the idle timeout, if there is one and it applies. A blocked client has a command in its window.
+    fn idle_timeout(&self) -> Option<Timeout> {
+        let duration = self.session.server.settings.idle_timeout?;
+        (self.window.is_empty() && self.session.subscriber.is_none()).then_some(Timeout::Idle(duration))
+    }
+
     fn on_timeout(&mut self, timeout: Timeout) -> io::Result<()> {
         let server = &self.session.server;
         let seconds = timeout.duration().as_secs();
@@ -491,6 +503,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             Timeout::Login => {
                 server.local.redis_meters().disconnects(DisconnectReason::LoginTimeout).increment();
                 Err(io::Error::other(format!("the client did not authenticate within {seconds} s")))
+            }
+            Timeout::Idle(_) => {
+                // No error is sent, because the client would take it for the reply to its next command.
+                server.local.redis_meters().disconnects(DisconnectReason::IdleTimeout).increment();
+                self.stop_taking_commands();
+                Ok(())
             }
             Timeout::Close => {
                 Err(io::Error::other(format!("the client did not read its remaining replies within {seconds} s")))
@@ -576,6 +594,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
         if !self.is_authenticated() && !command.has(Flag::NoAuth) {
             let error = self.transaction.reject(&args[0], CommandError::from_static("NOAUTH Authentication required."));
+            return self.queue_reply(Reply::Error(error));
+        }
+
+        if let Err(error) = routes::check(&self.session.server, self.session.state.database, command, &args) {
+            let error = self.transaction.reject(&args[0], error);
             return self.queue_reply(Reply::Error(error));
         }
 

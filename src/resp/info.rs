@@ -12,11 +12,11 @@ use dynamomini_commands::reply::{CommandError, CommandResult, Reply};
 use dynamomini_node::KeyCount;
 use tokio::time::Instant;
 
+use crate::atomic_request;
 use crate::scope::CommandScope;
 use crate::server::Server;
 use crate::session::{ClientSession, REDIS_VERSION};
 use crate::topology::{Mode, SLOTS};
-use crate::{atomic_request, limits};
 
 /// The time for which `INFO` waits to learn whether a database is being restored.
 const RESTORE_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -96,8 +96,8 @@ fn server(server: &Server) -> Fields {
 
 fn clients(server: &Server) -> Fields {
     Fields::default()
-        .with("connected_clients", server.connections.get())
-        .with("maxclients", limits::REDIS_CONNECTIONS_MAX)
+        .with("connected_clients", server.local.redis_meters().connections.get())
+        .with("maxclients", server.settings.max_connections)
         .with("blocked_clients", server.blocked_clients.get())
         .with("pubsub_clients", server.subscriptions.counts().subscribers)
 }
@@ -166,7 +166,7 @@ fn stats(server: &Server) -> Fields {
         .with("instantaneous_ops_per_sec", server.measurements.command_rate(server.started, commands))
         .with("total_net_input_bytes", stats.bytes_read.get())
         .with("total_net_output_bytes", stats.bytes_written.get())
-        .with("rejected_connections", stats.rejected_connections.get())
+        .with("rejected_connections", server.local.redis_meters().rejected_connections.get())
         .with("expired_keys", server.local.expired_values())
         .with("evicted_keys", server.local.evicted_keys())
         .with("keyspace_hits", stats.hits.get())

@@ -48,7 +48,7 @@ pub const REDIS_DATABASES: usize = 16;
 /// Maximum number of entries in a node's `SLOWLOG`.
 pub const REDIS_SLOWLOG_MAX: usize = 1024;
 /// Maximum number of IDs in one `CLIENT LIST` command.
-pub const CLIENT_LIST_IDS_MAX: usize = REDIS_CONNECTIONS_MAX;
+pub const CLIENT_LIST_IDS_MAX: usize = REDIS_CONNECTIONS_DEFAULT;
 /// Number of bytes that `CLIENT LIST` shows of a client's name, and of its library's name and version.
 pub const CLIENT_LIST_NAME_MAX: usize = 512;
 /// Maximum number of times that `RENAME`, or a command that stores onto its source, starts over because a key has changed.

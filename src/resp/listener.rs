@@ -1,4 +1,4 @@
-//! The TCP listener. It limits the number of connections, and requires TLS unless it is bound to a loopback address.
+//! The TCP listener. It limits the number of connections, and performs the TLS handshake.
 
 use std::io;
 use std::net::SocketAddr;
@@ -32,6 +32,17 @@ const BIND_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The number of connections that may wait to be accepted. This is the default of Redis.
 const BACKLOG: u32 = 511;
 
+/// The protection of a listener's connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Security {
+    /// Connections are unencrypted, and need a password only if the users do. The address must be a loopback address.
+    Loopback,
+    /// Connections are unencrypted, and always need a password.
+    Plaintext,
+    /// Connections use TLS.
+    Tls,
+}
+
 /// An error from starting the Redis listener.
 #[derive(Debug, thiserror::Error)]
 pub enum RedisError {
@@ -45,9 +56,9 @@ pub enum RedisError {
         /// The operating system's error.
         source: io::Error,
     },
-    /// The certificates cannot be used.
-    #[error("TLS for listen.redis: {0}")]
-    Tls(String),
+    /// The listener would be open to other hosts without authentication.
+    #[error("listen.redis {0} is not a loopback address, so it needs TLS or redis.plaintext")]
+    Unprotected(SocketAddr),
 }
 
 impl RedisError {
@@ -65,26 +76,23 @@ impl RedisError {
 pub struct RespListener {
     socket: TcpSocket,
     address: SocketAddr,
-    /// `None` if connections are unencrypted.
-    tls: Option<Arc<TlsConfig>>,
+    security: Security,
 }
 
 impl RespListener {
-    /// Binds to `address`. Connections use TLS with the node's certificates if `tls` is set.
+    /// Binds to `address`.
     ///
     /// # Errors
-    /// Fails if the address cannot be bound, or if `tls` is not set and the address is not a loopback address.
-    pub fn bind(address: SocketAddr, tls: bool) -> Result<Self, RedisError> {
+    /// Fails if the address cannot be bound, or if `security` does not allow it.
+    pub fn bind(address: SocketAddr, security: Security) -> Result<Self, RedisError> {
+        if security == Security::Loopback && !address.ip().is_loopback() {
+            return Err(RedisError::Unprotected(address));
+        }
+
         let bind_error = |source| RedisError::from_socket(address, source);
         let socket = bind_socket(address).map_err(bind_error)?;
         let address = socket.local_addr().map_err(bind_error)?;
-        if !tls && !address.ip().is_loopback() {
-            return Err(RedisError::Tls(
-                "certificates are required unless the address is a loopback address".to_owned(),
-            ));
-        }
-
-        Ok(Self { socket, address, tls: tls.then(Arc::default) })
+        Ok(Self { socket, address, security })
     }
 
     /// Returns the bound address.
@@ -98,11 +106,11 @@ impl RespListener {
     /// # Errors
     /// Fails if another process has started to listen on the address. Binding alone does not reserve it.
     pub fn serve(self, node: LocalClient, settings: Settings, env: &Env) -> Result<(), RedisError> {
-        let Self { socket, address, tls } = self;
+        let Self { socket, address, security } = self;
         let listener = socket.listen(BACKLOG).map_err(|source| RedisError::from_socket(address, source))?;
         let server = new_server(node, settings, address.port(), env);
         env.spawn("redis/accept", async move {
-            server.env.until_stopped(accept(listener, address, tls, &server)).await;
+            server.env.until_stopped(accept(listener, address, security, &server)).await;
         });
         Ok(())
     }
@@ -156,8 +164,9 @@ fn new_server(node: LocalClient, settings: Settings, port: u16, env: &Env) -> Ar
     Server::new(node, scripts, settings, port, env)
 }
 
-async fn accept(mut listener: TcpListener, own_address: SocketAddr, tls: Option<Arc<TlsConfig>>, server: &Arc<Server>) {
+async fn accept(mut listener: TcpListener, own_address: SocketAddr, security: Security, server: &Arc<Server>) {
     let env = &server.env;
+    let tls = Arc::new(TlsConfig::default());
     loop {
         let accepted = tokio::select! {
             biased;
@@ -181,7 +190,7 @@ async fn accept(mut listener: TcpListener, own_address: SocketAddr, tls: Option<
         let tls = tls.clone();
         let id = server.next_connection_id();
         env.spawn("redis/connection", async move {
-            if let Err(error) = handle_connection(stream, address, id, tls, &server).await {
+            if let Err(error) = handle_connection(stream, address, id, security, &tls, &server).await {
                 tracing::debug!(%address, %error, "Redis connection closed with an error");
             }
         });
@@ -206,11 +215,12 @@ async fn handle_connection(
     mut stream: TcpStream,
     address: SocketAddr,
     id: u64,
-    tls: Option<Arc<TlsConfig>>,
+    security: Security,
+    tls: &TlsConfig,
     server: &Arc<Server>,
 ) -> io::Result<()> {
-    let Some(_open) = server.connections.hold_within(limits::REDIS_CONNECTIONS_MAX, 1) else {
-        server.stats.rejected_connections.increment();
+    let Some(_open) = server.local.redis_meters().connections.hold_within(server.settings.max_connections, 1) else {
+        server.record_rejected_connection(address);
         return stream.write_all(b"-ERR max number of clients reached\r\n").await;
     };
     let connected_at = Instant::now();
@@ -218,12 +228,16 @@ async fn handle_connection(
     let keepalive = TcpKeepalive::new().with_time(limits::REDIS_KEEPALIVE).with_interval(limits::REDIS_KEEPALIVE / 3);
     SockRef::from(&stream).set_tcp_keepalive(&keepalive.with_retries(3))?;
 
-    let Some(tls) = tls else {
-        let session = new_session(server, address, id, server.access.open(id, address));
-        return connection::serve(stream, session).await;
+    let access = match security {
+        Security::Loopback => Some(server.access.open(id, address)),
+        Security::Plaintext => Some(server.access.open_plaintext(id, address)),
+        Security::Tls => None,
     };
+    if let Some(access) = access {
+        return connection::serve(stream, new_session(server, address, id, access)).await;
+    }
 
-    let acceptor = tls.acceptor(server.local.endpoint()).map_err(io::Error::other)?;
+    let acceptor = tls.acceptor(&server.local).map_err(io::Error::other)?;
     let handshake = async {
         // The health check of a load balancer closes its connection without sending anything, which is not a failure.
         if stream.peek(&mut [0]).await? == 0 {

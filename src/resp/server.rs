@@ -12,7 +12,10 @@ use dynamomini_common::log_limiter::LogLimiter;
 use dynamomini_common::meter::Gauge;
 use dynamomini_model::types::Namespace;
 use dynamomini_node::{DisconnectReason, LocalClient};
+use dynamomini_placement::catalog::password::PasswordHash;
+use dynamomini_placement::catalog::users::{DEFAULT_USER, User, UserChange};
 use dynamomini_placement::redis_databases;
+use dynamomini_placement::redis_routes::RedisRoutes;
 use dynamomini_wire::error::ServeError;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, timeout_at};
@@ -37,9 +40,11 @@ use crate::{limitation, limits};
 const HTTP_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Minimum interval between two warnings of one kind about failed handshakes, failed logins or closed connections.
 const CLIENT_WARNING_INTERVAL: Duration = Duration::from_secs(1);
-/// The bounds of the delay before an attempt to create the namespace of database 0.
+/// The bounds of the delay before an attempt to create the first user or the namespace of database 0.
 const CREATION_BACKOFF_MIN: Duration = Duration::from_millis(50);
 const CREATION_BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// The grant of the user that a new cluster starts with.
+const FOUNDING_GRANT: &str = "*:*+script";
 
 /// The handling of a transaction that uses several keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,12 +69,18 @@ pub struct Settings {
     pub databases: Vec<Namespace>,
     /// Key prefixes that route to a fixed namespace, regardless of the selected database. The first match wins.
     pub prefixes: Vec<(String, Namespace)>,
-    /// The users who may authenticate with a password. If `None`, unencrypted connections have full access.
+    /// The users of the node's file. If there is none and the catalog has no users, loopback connections have full access.
     pub users: Option<Users>,
+    /// The password with which the user `default` is added to a catalog that has never had that user.
+    pub founding_password: Option<PasswordHash>,
     /// The handling of transactions that use several keys.
     pub transactions: TransactionMode,
     /// The timeout of one command.
     pub timeout: Duration,
+    /// The maximum number of connections.
+    pub max_connections: usize,
+    /// The time after which an idle connection is closed, unless it is blocked or subscribed.
+    pub idle_timeout: Option<Duration>,
     /// The limits of the scripts that run on this node.
     pub scripts: ScriptSettings,
     /// The order of a connection's commands on different keys of an ordinary namespace. `None` selects
@@ -94,8 +105,11 @@ impl Default for Settings {
             databases: Vec::new(),
             prefixes: Vec::new(),
             users: None,
+            founding_password: None,
             transactions: TransactionMode::SingleKey,
             timeout: Duration::from_secs(5),
+            max_connections: limits::REDIS_CONNECTIONS_DEFAULT,
+            idle_timeout: None,
             scripts: ScriptSettings::default(),
             pipelines: None,
             splits_commands: false,
@@ -103,6 +117,13 @@ impl Default for Settings {
             disconnects_in_outage: true,
             sentinel_name: None,
         }
+    }
+}
+
+impl Settings {
+    /// Returns the settings that map keys to namespaces.
+    pub fn routes(&self) -> RedisRoutes {
+        RedisRoutes { databases: self.databases.clone(), prefixes: self.prefixes.clone() }
     }
 }
 
@@ -130,8 +151,6 @@ pub(super) struct Server {
     /// Held while the namespace of a database is being created.
     database_creation: Mutex<()>,
     pub(super) started: Instant,
-    /// The number of open connections.
-    pub(super) connections: Gauge,
     /// The clients whose blocking command is waiting.
     pub(super) blocked_clients: Gauge,
     /// The total number of accepted connections.
@@ -147,6 +166,7 @@ pub(super) struct Server {
     pub(super) subscriptions: Arc<Registry>,
     http_warnings: LogLimiter,
     handshake_warnings: LogLimiter,
+    rejection_warnings: LogLimiter,
     login_warnings: LogLimiter,
     disconnect_warnings: LogLimiter,
     /// Signals that the node closes a connection.
@@ -166,6 +186,7 @@ impl Server {
         let channels = EventChannels { databases: databases.clone(), prefixes: settings.prefixes.clone() };
         let subscriptions =
             Registry::new(local.redis_meters().clone(), local.headroom().clone(), settings.disconnects_at, channels);
+        local.redis_meters().connections_max.get_or_init(|| settings.max_connections);
         local.pubsub().set_subscribers(subscriptions.clone());
         let topology = Topology::new(&local, settings.address.as_deref(), port);
         let clients = Arc::new(ClientTable::default());
@@ -195,7 +216,6 @@ impl Server {
             scripts,
             port,
             started: Instant::now(),
-            connections: Gauge::default(),
             blocked_clients: Gauge::default(),
             accepted: AtomicU64::new(0),
             commands: AtomicU64::new(0),
@@ -204,12 +224,13 @@ impl Server {
             subscriptions,
             http_warnings: LogLimiter::new(1, HTTP_WARNING_INTERVAL),
             handshake_warnings: LogLimiter::new(1, CLIENT_WARNING_INTERVAL),
+            rejection_warnings: LogLimiter::new(1, CLIENT_WARNING_INTERVAL),
             login_warnings: LogLimiter::new(1, CLIENT_WARNING_INTERVAL),
             disconnect_warnings: LogLimiter::new(1, CLIENT_WARNING_INTERVAL),
             disconnecting: Notify::new(),
         });
 
-        env.job("catalog", server.clone().create_first_database());
+        env.job("catalog", server.clone().complete_catalog());
         if server.settings.mode == Mode::Cluster {
             let server = server.clone();
             env.job("redis_slots", async move { server.topology.track_changes(&server.local).await });
@@ -236,13 +257,22 @@ impl Server {
         }
     }
 
+    /// Counts and logs a connection that is rejected because the listener is full.
+    pub(super) fn record_rejected_connection(&self, address: SocketAddr) {
+        self.local.redis_meters().rejected_connections.increment();
+        if let Some(suppressed) = self.rejection_warnings.may_log() {
+            let limit = self.settings.max_connections;
+            tracing::warn!(%address, limit, suppressed, "rejecting a Redis connection: redis.max_connections is reached");
+        }
+    }
+
     /// Logs a failed TLS handshake.
     pub(super) fn warn_about_handshake(&self, address: SocketAddr, error: &std::io::Error) {
         if let Some(suppressed) = self.handshake_warnings.may_log() {
             tracing::warn!(
                 %address, %error, suppressed,
-                "the TLS handshake with a Redis client failed; the client must use TLS 1.2 or 1.3 and trust the cluster's \
-                 CA; if it does not support Ed25519, give the node and the CA ECDSA or RSA keys"
+                "the TLS handshake with a Redis client failed; the client must use TLS 1.2 or 1.3 and trust the CA of the \
+                 listener's certificate; if it does not support Ed25519, give the node and the CA ECDSA or RSA keys"
             );
         }
     }
@@ -257,7 +287,7 @@ impl Server {
         self.local.redis_meters().failed_logins.increment();
         if let Some(suppressed) = self.login_warnings.may_log() {
             // An unknown name is not logged, because it may be a password that was sent in the wrong position.
-            let is_known = |name: &&str| self.settings.users.as_ref().is_some_and(|users| users.contains(name));
+            let is_known = |name: &&str| self.access.logins.knows(name);
             let user = std::str::from_utf8(user).ok().filter(is_known).unwrap_or("(unknown)");
             tracing::warn!(%address, user, suppressed, "failed to authenticate a Redis client: wrong name or password");
         }
@@ -312,10 +342,46 @@ impl Server {
         redis_databases::is_created_on_demand(namespace) && redis_databases::is_unused(&self.local.view(), namespace)
     }
 
-    /// Creates the namespace of database 0 if it does not exist, and retries until that succeeds.
-    async fn create_first_database(self: Arc<Self>) {
+    /// Waits until the node knows the namespaces of the keys, and a new cluster has its first user. No command may run
+    /// before that.
+    pub(super) async fn wait_until_initialized(&self) {
+        self.databases.wait_until_known().await;
+        self.local.wait_for_route_check().await;
+        if self.settings.founding_password.is_some() {
+            self.local.wait_for_catalog(|catalog| catalog.users.knows(DEFAULT_USER)).await;
+        }
+    }
+
+    /// Adds what the catalog of a new cluster lacks.
+    async fn complete_catalog(self: Arc<Self>) {
         self.databases.wait_until_known().await;
         self.local.wait_until_current().await;
+        if let Some(password) = &self.settings.founding_password {
+            self.create_first_user(password).await;
+        }
+        self.create_first_database().await;
+    }
+
+    /// Adds the user `default` unless the cluster has ever had it, and retries until that succeeds.
+    async fn create_first_user(&self, password: &PasswordHash) {
+        let user = User::new(Some(password.clone()), vec![FOUNDING_GRANT.to_owned()]);
+        // This node may have lost its catalog. An import changes nothing if a majority knows the name.
+        let change = UserChange::Import([(DEFAULT_USER.to_owned(), user)].into());
+        let is_missing = || !self.local.view().catalog().users.knows(DEFAULT_USER);
+        let mut backoff = Backoff::new(CREATION_BACKOFF_MIN, CREATION_BACKOFF_MAX);
+        while is_missing() {
+            let delay = backoff.next(&mut self.env.rng("redis"));
+            pause(delay).await;
+            let deadline = Instant::now() + self.settings.timeout;
+            let created = self.local.change_users(change.clone(), deadline).await;
+            // Another founder may have succeeded.
+            let created = if is_missing() { created } else { Ok(()) };
+            track("create the Redis user default", "", &created);
+        }
+    }
+
+    /// Creates the namespace of database 0 if it does not exist, and retries until that succeeds.
+    async fn create_first_database(&self) {
         let mut backoff = Backoff::new(CREATION_BACKOFF_MIN, CREATION_BACKOFF_MAX);
         while self.is_unused(self.database(0)) {
             // All founding members get here at the same time, and the delay lets one of them propose first.

@@ -7,6 +7,7 @@ use dynamomini_commands::args::{Args, integer, is};
 use dynamomini_commands::reply::{CommandError, CommandResult, Reply};
 use dynamomini_commands::unsupported;
 use dynamomini_model::types::Consistency;
+use dynamomini_placement::catalog::users::DEFAULT_USER;
 use tokio::time::Instant;
 
 use crate::access::Access;
@@ -16,7 +17,7 @@ use crate::server::Server;
 use crate::state::{ConnectionState, ReplyMode};
 use crate::subscriptions::Subscriber;
 use crate::topology::Mode;
-use crate::{client_list, limitation, users};
+use crate::{client_list, limitation};
 
 /// The Redis version that is emulated and reported to clients.
 pub(super) const REDIS_VERSION: &str = "7.0.15";
@@ -60,20 +61,25 @@ impl ClientSession {
 
     /// Authenticates the connection as the given user.
     fn authenticate(&mut self, name: &[u8], password: &[u8]) -> Result<(), CommandError> {
-        let login = match &self.server.settings.users {
-            Some(users) => std::str::from_utf8(name).ok().and_then(|name| users.authenticate(name, password)),
-            // Without a users file, the default user accepts any password, as in a Redis server that has no password.
-            // The client keeps the access that it already had.
-            None if name == users::DEFAULT.as_bytes() && self.state.principal.is_some() => return Ok(()),
-            None => None,
-        };
-        let Some(login) = login else {
+        let logins = &self.server.access.logins;
+        // Without any users, the default user accepts any password, as in a Redis server that has no password. The client
+        // keeps the access that it already had.
+        if !logins.has_users() && name == DEFAULT_USER.as_bytes() && self.state.principal.is_some() {
+            return Ok(());
+        }
+        let login = std::str::from_utf8(name).ok().and_then(|name| logins.authenticate(name, password));
+        let Some(login) = login.filter(|login| self.access.admits(login)) else {
             self.server.record_failed_login(self.state.address, name);
             return Err(CommandError::from_static("WRONGPASS invalid username-password pair or user is disabled."));
         };
         self.access.set_login(Some(login));
-        self.state_mut().principal = self.access.principal();
+        self.update_principal();
         Ok(())
+    }
+
+    /// Derives the principal from the connection's credentials and the current users.
+    pub(super) fn update_principal(&mut self) {
+        self.state_mut().principal = self.access.principal();
     }
 
     /// Checks the client's access again and applies any changed grants. Fails if the client has lost its access, in
@@ -89,12 +95,12 @@ impl ClientSession {
 
 pub(super) fn auth(session: &mut ClientSession, args: &Args) -> CommandResult {
     match &args[1..] {
-        [_] if session.server.settings.users.is_none() => {
+        [_] if !session.server.access.logins.has_users() => {
             return Err(CommandError::from_static(
                 "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?",
             ));
         }
-        [password] => session.authenticate(users::DEFAULT.as_bytes(), password)?,
+        [password] => session.authenticate(DEFAULT_USER.as_bytes(), password)?,
         [name, password] => session.authenticate(name, password)?,
         _ => return Err(CommandError::SYNTAX),
     }

@@ -9,7 +9,6 @@ use dynamomini_common::meter::Counter;
 /// The activity of one listener since it started.
 #[derive(Debug)]
 pub(super) struct Stats {
-    pub(super) rejected_connections: Counter,
     pub(super) bytes_read: Counter,
     pub(super) bytes_written: Counter,
     pub(super) error_replies: Counter,
@@ -34,7 +33,6 @@ pub(super) struct CommandStats {
 impl Default for Stats {
     fn default() -> Self {
         Self {
-            rejected_connections: Counter::default(),
             bytes_read: Counter::default(),
             bytes_written: Counter::default(),
             error_replies: Counter::default(),

@@ -10,20 +10,17 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use data_encoding::HEXLOWER_PERMISSIVE;
 use dynamomini_common::text;
+use dynamomini_placement::catalog::password::{PasswordDigest, PasswordHash};
+use dynamomini_placement::catalog::users;
 use dynamomini_transport::certs::subject::parse_grant;
 use dynamomini_transport::{Grants, Identity};
 use parking_lot::RwLock;
-use ring::digest;
 use tokio::sync::Notify;
 
 use crate::limits;
 
-/// The user name of a client that gives none.
-pub(super) const DEFAULT: &str = "default";
-
-/// Users with passwords. Clones share the users, so [`Users::replace`] also applies to a running listener.
+/// The users of a file. Clones share the users, so [`Users::replace`] also applies to a running listener.
 #[derive(Debug, Clone, Default)]
 pub struct Users(Arc<UserTable>);
 
@@ -35,18 +32,13 @@ struct UserTable {
     changed: Notify,
 }
 
-/// The proof that a client has authenticated as a user. It stays valid until the user's password changes.
 #[derive(Debug, Clone)]
-pub(super) struct Login {
-    name: String,
-    password: Option<Vec<u8>>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
 struct User {
-    /// The SHA-256 of the password, or `None` if no password is required.
-    password: Option<Vec<u8>>,
+    /// The digest of the password, or `None` if no password is required.
+    password: Option<PasswordDigest>,
     identity: Identity,
+    /// The grants as the file has them.
+    grants: Vec<String>,
 }
 
 /// An error from loading the users file.
@@ -55,6 +47,9 @@ pub enum UsersError {
     /// The file could not be read.
     #[error("redis.users {0}: {1}")]
     Unreadable(String, std::io::Error),
+    /// No client could do anything with these users, which suggests that the file was truncated.
+    #[error("redis.users {0} has no user with a grant; add one, or remove the setting if the file is not needed")]
+    NoUsers(String),
     /// A line is invalid.
     #[error("redis.users, line {line}: {problem}; expected NAME SHA256|nopass NAMESPACE:PERMISSIONS[:PREFIX]...")]
     Line {
@@ -69,10 +64,31 @@ impl Users {
     /// Loads a users file.
     ///
     /// # Errors
-    /// Fails if the file is unreadable or a line is invalid.
+    /// Fails if the file is unreadable, a line is invalid, or no user has a grant.
     pub fn load(path: &Path) -> Result<Self, UsersError> {
+        let name = || path.display().to_string();
         let text = text::read_file(path, limits::USERS_FILE_MAX);
-        text.map_err(|error| UsersError::Unreadable(path.display().to_string(), error))?.parse()
+        let users: Self = text.map_err(|error| UsersError::Unreadable(name(), error))?.parse()?;
+        if users.0.users.read().values().all(|user| user.grants.is_empty()) {
+            return Err(UsersError::NoUsers(name()));
+        }
+        Ok(users)
+    }
+
+    /// Converts the users to entries of the catalog.
+    ///
+    /// # Errors
+    /// Returns the first error of `hash`.
+    pub fn to_catalog<E>(
+        &self,
+        hash: impl Fn(&PasswordDigest) -> Result<PasswordHash, E>,
+    ) -> Result<BTreeMap<String, users::User>, E> {
+        let mut converted = BTreeMap::new();
+        for (name, user) in self.0.users.read().iter() {
+            let password = user.password.as_ref().map(&hash).transpose()?;
+            converted.insert(name.clone(), users::User::new(password, user.grants.clone()));
+        }
+        Ok(converted)
     }
 
     /// Replaces all users with those of `other`. Open connections get the new grants, and are closed if their user is
@@ -98,19 +114,12 @@ impl Users {
         }
     }
 
-    /// Returns a login if the password is correct. Only hashes are compared, so the timing of the
-    /// comparison reveals nothing about the password.
-    pub(super) fn authenticate(&self, name: &str, password: &[u8]) -> Option<Login> {
-        let given = digest::digest(&digest::SHA256, password);
-        let password = self.0.users.read().get(name)?.password.clone();
-        let is_correct = password.as_ref().is_none_or(|hash| hash == given.as_ref());
-        is_correct.then(|| Login { name: name.to_owned(), password })
-    }
-
-    /// Returns the current identity of a login, or `None` if its user is gone or has a new password.
-    pub(super) fn identity_of(&self, login: &Login) -> Option<Identity> {
+    /// Returns the identity of a user that needs no password or has this one. Only digests are compared, so the timing of
+    /// the comparison reveals nothing about the password.
+    pub(super) fn identify(&self, name: &str, password: Option<&PasswordDigest>) -> Option<Identity> {
         let users = self.0.users.read();
-        users.get(&login.name).filter(|user| user.password == login.password).map(|user| user.identity.clone())
+        let user = users.get(name).filter(|user| user.password.is_none() || user.password.as_ref() == password)?;
+        Some(user.identity.clone())
     }
 
     /// Returns whether a user has this name.
@@ -118,9 +127,8 @@ impl Users {
         self.0.users.read().contains_key(name)
     }
 
-    /// Returns the identity of unauthenticated clients: the `default` user, if it exists and has no password.
-    pub(super) fn anonymous(&self) -> Option<Identity> {
-        self.identity_of(&Login { name: DEFAULT.to_owned(), password: None })
+    pub(super) fn names(&self) -> Vec<String> {
+        self.0.users.read().keys().cloned().collect()
     }
 }
 
@@ -144,12 +152,15 @@ impl FromStr for Users {
 
             let password = match fields.next() {
                 Some("nopass") => None,
-                Some(hash) => Some(parse_hash(hash).ok_or_else(|| line_error("field 2 is not a SHA-256 hash"))?),
+                Some(hash) => {
+                    Some(PasswordDigest::from_hex(hash).ok_or_else(|| line_error("field 2 is not a SHA-256 hash"))?)
+                }
                 None => return Err(line_error("the password is missing")),
             };
 
+            let texts: Vec<String> = fields.map(str::to_owned).collect();
             let mut grants = Vec::new();
-            for (number, field) in (3..).zip(fields) {
+            for (number, field) in (3..).zip(&texts) {
                 grants
                     .push(parse_grant(field).map_err(|_| line_error(&format!("field {number} is not a valid grant")))?);
             }
@@ -157,16 +168,12 @@ impl FromStr for Users {
             let grants = Grants::new(grants).map_err(|too_many| line_error(&too_many.to_string()))?;
             let identity =
                 Identity::client(name, grants).map_err(|_| line_error("field 1 is not a valid user name"))?;
-            if users.insert(name.to_owned(), User { password, identity }).is_some() {
+            if users.insert(name.to_owned(), User { password, identity, grants: texts }).is_some() {
                 return Err(line_error("an earlier line has the same user name"));
             }
         }
         Ok(Self(Arc::new(UserTable { users: RwLock::new(users), ..UserTable::default() })))
     }
-}
-
-fn parse_hash(hex: &str) -> Option<Vec<u8>> {
-    HEXLOWER_PERMISSIVE.decode(hex.as_bytes()).ok().filter(|hash| hash.len() == digest::SHA256_OUTPUT_LEN)
 }
 
 #[cfg(test)]
@@ -180,7 +187,7 @@ mod tests {
     const SECRET: &str = "2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b";
 
     fn log_in(users: &Users, name: &str, password: &[u8]) -> Option<Identity> {
-        users.identity_of(&users.authenticate(name, password)?)
+        users.identify(name, Some(&PasswordDigest::of(password)))
     }
 
     #[test]
@@ -188,19 +195,28 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         for bytes in text::encodings("# Users\r\ndefault nopass *:*\r\n") {
             std::fs::write(file.path(), bytes).unwrap();
-            assert!(Users::load(file.path()).unwrap().anonymous().is_some());
+            assert!(Users::load(file.path()).unwrap().identify("default", None).is_some());
+        }
+    }
+
+    #[test]
+    fn file_that_admits_nobody_is_rejected() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for text in ["", "# Users\n\n", "app nopass\n"] {
+            std::fs::write(file.path(), text).unwrap();
+            assert!(matches!(Users::load(file.path()), Err(UsersError::NoUsers(_))), "{text}");
         }
     }
 
     #[test]
     fn password_is_checked_and_grants_apply() {
         let users: Users = format!("# name password grants\napp {SECRET} default:get+put:app:\n").parse().unwrap();
-        assert!(users.authenticate("app", b"wrong").is_none() && users.authenticate("other", b"secret").is_none());
+        assert!(log_in(&users, "app", b"wrong").is_none() && log_in(&users, "other", b"secret").is_none());
         let Some(Identity::Client { grants, .. }) = log_in(&users, "app", b"secret") else { panic!("no client") };
         assert!(grants.allows(Permission::Get, &Namespace::default(), b"app:1"));
         assert!(!grants.allows(Permission::Delete, &Namespace::default(), b"app:1"));
-        assert!(users.anonymous().is_none());
-        assert!("default nopass *:*".parse::<Users>().unwrap().anonymous().is_some());
+        assert!(users.identify("default", None).is_none());
+        assert!("default nopass *:*".parse::<Users>().unwrap().identify("default", None).is_some());
     }
 
     #[test]

@@ -135,17 +135,9 @@ impl TlsMaterial {
     /// # Errors
     /// Returns a [`TlsError`] that names the file and the problem.
     pub fn load(files: &TlsFiles) -> Result<Self, TlsError> {
-        let read = |path: &Path| {
-            let file = path.display().to_string();
-            match std::fs::read(path) {
-                Ok(bytes) => Ok((file, bytes)),
-                Err(error) => Err(TlsError::File { file, problem: error.to_string() }),
-            }
-        };
-
-        let chain = read(&files.cert)?;
-        let key = read(&files.key)?;
-        let roots = read(&files.ca)?;
+        let chain = read_file(&files.cert)?;
+        let key = read_file(&files.key)?;
+        let roots = read_file(&files.ca)?;
         let [chain, key, roots] = [&chain, &key, &roots].map(|(name, bytes)| PemFile { name, bytes });
         Self::from_pem(chain, key, roots, &ring_provider())
     }
@@ -172,12 +164,7 @@ impl TlsMaterial {
 
         let der = read_key(key)?;
         let record_seed = record_key::seed(der.secret_der());
-        let to_error = |error| file_error(key, format!("the key cannot be used: {error}"));
-        let signer = provider.key_provider.load_private_key(der).map_err(to_error)?;
-        let certified = CertifiedKey::new(certificates, signer);
-        certified
-            .keys_match()
-            .map_err(|_| TlsError::KeyMismatch { key: key.name.to_owned(), chain: chain.name.to_owned() })?;
+        let certified = certify(certificates, der, [chain, key], provider)?;
 
         let mut store = RootCertStore::empty();
         for root in &authorities {
@@ -319,9 +306,10 @@ impl TlsMaterial {
         ClientCertVerifier::verify_client_cert(&*verifier, leaf, intermediates, now).map(drop)
     }
 
-    /// Builds a server configuration for TCP in which client certificates are optional.
+    /// Builds a server configuration for TCP in which client certificates are optional. The server presents `own`, or
+    /// else this process's certificate.
     #[doc(hidden)]
-    pub fn tcp_server(&self) -> Result<rustls::ServerConfig, TlsError> {
+    pub fn tcp_server(&self, own: Option<&ServerCertificate>) -> Result<rustls::ServerConfig, TlsError> {
         let setup_error = |error: &dyn fmt::Display| TlsError::Setup(error.to_string());
         let provider = ring_provider();
         let verifier = WebPkiClientVerifier::builder_with_provider(self.roots.clone(), provider.clone())
@@ -333,7 +321,7 @@ impl TlsMaterial {
             .with_safe_default_protocol_versions()
             .map_err(|error| setup_error(&error))?
             .with_client_cert_verifier(verifier)
-            .with_cert_resolver(Arc::new(SingleCertAndKey::from(self.key.clone()))))
+            .with_cert_resolver(Arc::new(SingleCertAndKey::from(own.map_or(&self.key, |own| &own.key).clone()))))
     }
 
     /// Builds the server configuration: TLS 1.3, mandatory client certificates, and no session resumption.
@@ -381,6 +369,35 @@ impl TlsMaterial {
         // The server name identifies the expected node rather than a host, and should not be exposed on the wire.
         config.enable_sni = false;
         Ok(config)
+    }
+}
+
+/// The certificate and key of a TCP listener. Unlike [`TlsMaterial`], it needs no role and may come from any CA.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct ServerCertificate {
+    key: Arc<CertifiedKey>,
+    chain_links: Vec<ChainLink>,
+}
+
+impl ServerCertificate {
+    /// Loads a certificate chain (leaf first) and its private key from PEM files.
+    ///
+    /// # Errors
+    /// Returns a [`TlsError`] that names the file and the problem.
+    pub fn load(cert: &Path, key: &Path) -> Result<Self, TlsError> {
+        let chain = read_file(cert)?;
+        let key = read_file(key)?;
+        let [chain, key] = [&chain, &key].map(|(name, bytes)| PemFile { name, bytes });
+        let certificates = read_certificates(chain)?;
+        let chain_links = chain::read(&certificates, &[]);
+        let certified = certify(certificates, read_key(key)?, [chain, key], &ring_provider())?;
+        Ok(Self { key: Arc::new(certified), chain_links })
+    }
+
+    /// Returns the presented chain, leaf first, with validity periods.
+    pub fn chain_links(&self) -> &[ChainLink] {
+        &self.chain_links
     }
 }
 
@@ -524,6 +541,31 @@ fn file_error(file: PemFile<'_>, problem: impl Into<String>) -> TlsError {
 }
 
 /// Parses all certificates in a file, and fails if there are none.
+/// Returns the name and the contents of a file.
+fn read_file(path: &Path) -> Result<(String, Vec<u8>), TlsError> {
+    let file = path.display().to_string();
+    match std::fs::read(path) {
+        Ok(bytes) => Ok((file, bytes)),
+        Err(error) => Err(TlsError::File { file, problem: error.to_string() }),
+    }
+}
+
+/// Pairs a chain with its private key, and checks that they match. An error names the files that they came from.
+fn certify(
+    certificates: Vec<CertificateDer<'static>>,
+    der: PrivateKeyDer<'static>,
+    [chain, key]: [PemFile<'_>; 2],
+    provider: &CryptoProvider,
+) -> Result<CertifiedKey, TlsError> {
+    let to_error = |error| file_error(key, format!("the key cannot be used: {error}"));
+    let signer = provider.key_provider.load_private_key(der).map_err(to_error)?;
+    let certified = CertifiedKey::new(certificates, signer);
+    certified
+        .keys_match()
+        .map_err(|_| TlsError::KeyMismatch { key: key.name.to_owned(), chain: chain.name.to_owned() })?;
+    Ok(certified)
+}
+
 fn read_certificates(file: PemFile<'_>) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(file.text().as_bytes()).collect();
     let certificates = read.map_err(|error| file_error(file, format!("invalid PEM: {}", describe_error(&error))))?;

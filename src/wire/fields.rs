@@ -140,29 +140,16 @@ impl Fields {
         Ok(())
     }
 
-    /// Copies the optional fields of a catalog, which may be shared and is therefore cloned only if it changes.
+    /// Copies the optional fields of a catalog. The catalog may be shared, in which case it is cloned.
     fn catalog(&mut self, catalog: &mut Arc<Catalog>) -> Result<(), postcard::Error> {
-        let mut quotas = catalog.quotas.clone();
-        self.field(CATALOG_QUOTAS, 0, &mut quotas)?;
-        if quotas != catalog.quotas {
-            Arc::make_mut(catalog).quotas = quotas;
-        }
-        let mut events = catalog.keyspace_events;
-        self.field(CATALOG_KEYSPACE_EVENTS, 0, &mut events)?;
-        if events != catalog.keyspace_events {
-            Arc::make_mut(catalog).keyspace_events = events;
-        }
-        let mut out_of_date = catalog.out_of_date;
-        self.field(CATALOG_OUT_OF_DATE, 0, &mut out_of_date)?;
-        if out_of_date != catalog.out_of_date {
-            Arc::make_mut(catalog).out_of_date = out_of_date;
-        }
-        let mut choices = catalog.choices.clone();
-        self.named("choices", &mut choices)?;
-        if choices != catalog.choices {
-            Arc::make_mut(catalog).choices = choices;
-        }
-        Ok(())
+        let catalog = Arc::make_mut(catalog);
+        self.field(CATALOG_QUOTAS, 0, &mut catalog.quotas)?;
+        self.field(CATALOG_KEYSPACE_EVENTS, 0, &mut catalog.keyspace_events)?;
+        self.field(CATALOG_OUT_OF_DATE, 0, &mut catalog.out_of_date)?;
+        self.named("choices", &mut catalog.choices)?;
+        self.named("users", &mut catalog.users)?;
+        self.named("redis_routes", &mut catalog.redis_routes)?;
+        self.named("last_backup", &mut catalog.last_backup)
     }
 }
 

@@ -19,7 +19,7 @@ use crate::transact::TransactReply;
 
 /// The cost of a page of records, in keys. Reading adjacent records is cheaper than reading each separately.
 pub const PAGE_COST: usize = 32;
-/// The first protocol whose nodes know key groups.
+/// The first protocol whose nodes know key groups and the users in the catalog.
 pub const GROUPS_PROTOCOL: u8 = 6;
 
 labels! {
@@ -222,7 +222,10 @@ impl Request {
             Self::Layout(
                 LayoutRequest::Sync(Update { catalog: Some(catalog), .. })
                 | LayoutRequest::AcceptWithCatalog { catalog, .. },
-            ) if catalog.grouped().next().is_some() => GROUPS_PROTOCOL,
+            ) if catalog.feature_of_0_6().is_some() => GROUPS_PROTOCOL,
+            Self::Catalog(CatalogRequest::Change(
+                CatalogChange::User(_) | CatalogChange::RedisRoutes(_) | CatalogChange::Backup(_),
+            )) => 6,
             _ => 5,
         }
     }

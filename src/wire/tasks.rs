@@ -111,7 +111,7 @@ pub enum TaskKind {
 }
 
 impl TaskKind {
-    /// Returns the name of the kind.
+    /// Returns the name of the kind in JSON output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Rebalance => "rebalance",
@@ -119,6 +119,11 @@ impl TaskKind {
             Self::Shed => "shed",
             Self::Repair => "repair",
         }
+    }
+
+    /// Returns the word for the kind in text output.
+    pub fn describe(self) -> &'static str {
+        if self == Self::Shed { "cleanup" } else { self.as_str() }
     }
 }
 

@@ -18,6 +18,8 @@ pub(crate) async fn doctor(cluster: &Cluster) -> Vec<Value> {
     let result = run(&["doctor", "--json", "--config", &cluster.client_config()]).await;
     let report: Value = serde_json::from_slice(&result.stdout).unwrap_or_else(|_| panic!("{}", stderr(&result)));
     assert_eq!(report["healthy"], result.status.success(), "{report}");
+    let is_note = |finding: &Value| finding["severity"] == "note";
+    assert_eq!(report["healthy"], report["findings"].as_array().unwrap().iter().all(is_note), "{report}");
     findings(&report)
 }
 

@@ -9,6 +9,7 @@ use std::process::Output;
 use dynamomini_config::listener::RedisMode;
 use dynamomini_config::merge::Inputs;
 use dynamomini_config::{HostChecks, NodeConfig, load_node};
+use dynamomini_placement::catalog::password::PasswordDigest;
 use tokio::net::TcpStream;
 
 use crate::processes::{Cluster, output, program, stderr};
@@ -77,6 +78,42 @@ async fn added_host_inherits_the_settings() {
         assert_eq!((redis.mode, redis.sentinel_name.as_deref()), (RedisMode::Standalone, Some(r#"a"\'b"#)));
         assert!(redis.tls && node.listen.quic.is_ipv6());
     }
+}
+
+#[tokio::test]
+async fn ipv4_listener_of_an_ipv6_host_gets_a_warning() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    succeeds(dir, "init [fd00::3]").await;
+    let check = "config check --skip-ports --config cluster/n1/node.toml --node-data-dir data";
+    assert!(!succeeds(dir, check).await.contains("IPv6"));
+    let printed = succeeds(dir, &format!("{check} --listen-gossip 0.0.0.0:7401")).await;
+    assert!(printed.contains("fd00::3 has only IPv6 addresses, but listen.gossip"), "{printed}");
+}
+
+#[tokio::test]
+async fn added_host_gets_the_mapping_but_no_password() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    succeeds(dir, "init --sharded db1.test").await;
+    let password = fs::read_to_string(dir.join("cluster/redis.password")).unwrap();
+    let founder = config(dir, "n1").redis.unwrap();
+    assert!(founder.founding_password.unwrap().matches(&PasswordDigest::of(password.trim().as_bytes())));
+    assert_eq!(founder.users, None);
+
+    let path = dir.join("cluster/n1/node.toml");
+    let mapping = "databases = \"default,jobs\"\nprefixes = \"lock:=locks\"";
+    fs::write(&path, fs::read_to_string(&path).unwrap().replace("databases = \"default\"", mapping)).unwrap();
+    succeeds(dir, "init db2.test").await;
+    let added = config(dir, "n2");
+    let redis = added.redis.unwrap();
+    assert_eq!((added.redis_databases.len(), redis.prefixes.len()), (2, 1));
+    assert_eq!((redis.founding_password, redis.users), (None, None));
+
+    // The directory of a cluster from 0.5.0 has a users file.
+    fs::write(dir.join("cluster/redis.users"), "app nopass *:*\n").unwrap();
+    assert!(succeeds(dir, "init db3.test").await.contains("user import"));
+    assert_eq!(fs::read_to_string(config(dir, "n3").redis.unwrap().users.unwrap()).unwrap(), "app nopass *:*\n");
 }
 
 #[tokio::test]

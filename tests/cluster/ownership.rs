@@ -216,8 +216,8 @@ async fn killed_nodes_are_replaced_and_removed() {
     assert_eq!(ownership_state(&cluster, "n5").await, "joining");
 
     let (status, rejected) = try_cli(&cluster, "cluster replace n2 n5 --yes").await;
-    assert_eq!(status, Some(1), "n2 is alive: {rejected}");
-    assert!(rejected["refused"].to_string().contains("n2 is alive"), "{rejected}");
+    assert_eq!(status, Some(1), "n2 is up: {rejected}");
+    assert!(rejected["refused"].to_string().contains("n2 is up"), "{rejected}");
     cluster.kill(1).await;
     let is_dead = async || cli(&cluster, "members").await.to_string().matches("\"failed\"").count() == 1;
     eventually("n2 is declared dead", is_dead).await;

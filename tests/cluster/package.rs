@@ -31,6 +31,8 @@ async fn debian_package_is_complete() {
         "root/root", // the owner of the files
         "./usr/bin/dynamomini",
         "./usr/lib/systemd/system/dynamomini.service",
+        "./usr/lib/systemd/system/dynamomini-backup.service",
+        "./usr/lib/systemd/system/dynamomini-backup.timer",
         "./usr/share/man/man1/dynamomini.1.gz",
         "./usr/share/man/man1/dynamomini-dev-add.1.gz",
         "./usr/share/bash-completion/completions/dynamomini",

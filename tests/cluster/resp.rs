@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use dynamomini_resp::{RedisError, RespListener, Settings};
+use dynamomini_resp::{RedisError, RespListener, Security, Settings};
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 
 use crate::doctor::doctor;
@@ -115,7 +115,7 @@ async fn counter_is_exact_while_nodes_are_killed_and_paused() {
 
 #[tokio::test]
 async fn starting_node_refuses_connections() {
-    let listener = RespListener::bind("127.0.0.1:0".parse().unwrap(), false).unwrap();
+    let listener = RespListener::bind("127.0.0.1:0".parse().unwrap(), Security::Loopback).unwrap();
     let address = listener.local_addr();
     assert_eq!(TcpStream::connect(address).unwrap_err().kind(), std::io::ErrorKind::ConnectionRefused);
 
@@ -128,7 +128,7 @@ async fn starting_node_refuses_connections() {
 
 #[tokio::test]
 async fn port_that_is_taken_during_startup_is_an_error() {
-    let listener = RespListener::bind("127.0.0.1:0".parse().unwrap(), false).unwrap();
+    let listener = RespListener::bind("127.0.0.1:0".parse().unwrap(), Security::Loopback).unwrap();
     let _other = std::net::TcpListener::bind(listener.local_addr()).unwrap();
 
     let cluster = inprocess::Cluster::start(inprocess::Setup::default()).await;
@@ -174,6 +174,7 @@ async fn tls_1_2_works_and_problems_reach_the_operator() {
     let findings = doctor(&cluster).await;
     let finding = findings.iter().find(|finding| finding["finding"] == "redis_limitation").unwrap();
     assert_eq!(finding["what"], "Redis clients hit a limitation: BLPOP (2 times)");
+    assert_eq!(finding["severity"], "note");
 }
 
 #[tokio::test]

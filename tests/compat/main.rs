@@ -45,7 +45,7 @@
 //! | The phrases of `MemberProblem` in `wire/tasks.rs`, and recovery as a `TaskKind::Repair` | A task cannot gain a field or a kind. |
 //! | `wire/normalize.rs`, the retired variants, and the fields whose comments name 0.5.0 | The positional encoding of protocol 5 |
 //! | Protocol 5 in `transport/tls.rs`, and the check of the release in `membership/members/gossip/snapshot.rs` | 0.5.0 speaks that protocol, and gossip would otherwise count a node of 0.4.0 as alive. |
-//! | `GROUPS_PROTOCOL` in `wire/properties.rs`, and its uses | 0.5.0 knows no key groups. |
+//! | `GROUPS_PROTOCOL` in `wire/properties.rs`, `Catalog::feature_of_0_6`, and their uses | 0.5.0 knows neither key groups nor the users in the catalog. |
 //! | The other branches whose comments name 0.5.0, except those that read stored data | Its nodes send no revoked keys, catalog version, choice of N or Redis mapping, and its clients know fewer obstacles and another digest of the view. |
 //! | `check_owners_are_upgraded` in `coordinator/lib.rs`, and `compare_and_add` in `client/typed/incr.rs` with `sees_newest_only` | Its nodes run neither the transactions nor the increments of native clients. |
 //! | The branches in `backup/{clock,writer}.rs` that name 0.5.0 | Its nodes do not tell clients the time, and it names unfinished files differently. |

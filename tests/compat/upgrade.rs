@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use dynamomini::client::{AtomicWrite, ClientError, PutOptions};
 use dynamomini::cluster::NamespaceSettings;
+use dynamomini_placement::catalog::CatalogChange;
+use dynamomini_placement::catalog::users::{User, UserChange};
 use dynamomini_transport::tls::newest_protocol;
 use dynamomini_wire::gossip::{MemberState, MemberStatus};
 use tokio::sync::oneshot;
@@ -307,6 +309,25 @@ async fn key_groups_wait_for_the_last_node_and_serve_released_clients() {
     }
     assert_eq!(released("scan --namespace shop").await.lines().collect::<Vec<_>>(), keys);
     assert!(released("namespace list").await.contains("shop"));
+}
+
+#[tokio::test]
+async fn users_wait_for_the_last_node() {
+    let mut cluster = Cluster::start_from(previous_program(), &SETTINGS).await;
+    upgrade(&mut cluster, 0).await;
+    let add = async |cluster: &Cluster, node| {
+        let change = UserChange::Add { name: "app".to_owned(), user: User::new(None, vec!["*:get".to_owned()]) };
+        cluster.pinned(node).await.change_catalog(CatalogChange::User(change)).await
+    };
+    let error = add(&cluster, 0).await.unwrap_err();
+    assert!(error.to_string().contains("on all members; upgrade n"), "{error}");
+    add(&cluster, 1).await.unwrap_err();
+
+    upgrade(&mut cluster, 1).await;
+    upgrade(&mut cluster, 2).await;
+    assert!(add(&cluster, 0).await.unwrap().lagging.is_empty());
+    // The released program reads the catalog for this command.
+    run(previous_program(), &cluster.client_config(), &["certs", "revocations"]).await;
 }
 
 /// A node of each release copies the partitions that it gains, first when a namespace gets fewer copies and then more.

@@ -43,9 +43,10 @@ PORTS = {port["name"]: port["containerPort"] for port in NODE["ports"]}
 HEADLESS = OBJECTS["Service", STATEFUL_SET["serviceName"]]["spec"]
 POLICY = OBJECTS["NetworkPolicy", "dynamomini"]["spec"]
 ADMIN = OBJECTS["Deployment", "dynamomini-admin"]["spec"]["template"]
+BACKUP = OBJECTS["CronJob", "dynamomini-backup"]["spec"]["jobTemplate"]["spec"]["template"]
 MANUAL = re.findall(r"```sh\n(.*?)```", (REPOSITORY / "docs/operations/containers.md").read_text(), re.DOTALL)
 POD_KEYS = """containers volumes securityContext terminationGracePeriodSeconds
-    automountServiceAccountToken enableServiceLinks topologySpreadConstraints affinity"""
+    automountServiceAccountToken enableServiceLinks topologySpreadConstraints affinity restartPolicy"""
 CONTAINER_KEYS = """command args env ports livenessProbe readinessProbe resources volumeMounts
     name image securityContext lifecycle"""
 
@@ -338,6 +339,10 @@ with host():
     eventually("the cluster is healthy after DNS has caught up", lambda: admin.run(["dynamomini", "status"]).returncode == 0)
     carry_out(follow_manual("backup create"), admin)
     ok("the admin pod writes a backup to its volume")
+    job = create("dynamomini-backup", BACKUP["spec"])
+    add_client(job.network, podSelector=BACKUP["metadata"]["labels"])
+    job.output(["dynamomini", *BACKUP["spec"]["containers"][0]["args"]])
+    ok("the scheduled job writes a backup")
 
     carry_out(follow_manual("--replicas=4"), admin)
     eventually("the new node is a member", lambda: is_healthy(admin, 4))

@@ -2,7 +2,7 @@
 # Installs the requirements of the tests. System packages come from apt-get, and everything else goes into `$tools`.
 
 tools=$target/test-tools
-export PATH="$tools/python/bin:$PATH:$tools/cargo-deny/bin:$tools/prometheus/usr/bin:$tools/valkey/bin" NODE_PATH="$tools/node_modules"
+export PATH="$tools/python/bin:$PATH:$tools/cargo-deny/bin:$tools/prometheus/usr/bin:$tools/valkey/bin:/usr/sbin" NODE_PATH="$tools/node_modules"
 
 as_root() {
     if [ "$(id -u)" = 0 ]; then
@@ -89,7 +89,7 @@ install_for() {
         cluster)
             install_packages redis-server
             if [ "$suite" != everyday ]; then
-                install_packages iproute2 nftables python3
+                install_packages haproxy iproute2 nftables python3
                 install_promtool
                 install_valkey
             fi

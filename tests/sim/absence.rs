@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use dynamomini::client::PutOptions;
 use dynamomini::types::{Consistency, Namespace, NamespacePolicy};
-use dynamomini_doctor::{Finding, Kind};
+use dynamomini_doctor::{Diagnosis, Kind};
 use dynamomini_model::hash::ClusterHash;
 use dynamomini_placement::layout::Change;
 use dynamomini_storage::{DiskFaults, Durability};
@@ -190,11 +190,15 @@ fn removal_clears_the_findings_about_a_lost_member() {
             sleep(GRACE / 2).await;
             assert_each(&cluster, 1, "DEL $keydeleted", &Reply::Integer(1)).await;
 
-            let findings = async || cluster.node(1).observer().examination().await.diagnosis.findings.clone();
-            let advises_removal = |finding: &Finding| finding.kind == kind && finding.remedy.contains("cluster remove");
-            wait_until("doctor advises the removal", async || findings().await.iter().any(advises_removal)).await;
+            let examine = async || cluster.node(1).observer().examination().await;
+            wait_until("doctor advises the removal, in one finding", async || {
+                let Diagnosis { findings, merged, .. } = &examine().await.diagnosis;
+                let advises_removal = matches!(&findings[..], [finding] if finding.remedy.contains("cluster remove"));
+                advises_removal && merged.iter().any(|finding| finding.kind == kind)
+            })
+            .await;
             cluster.change_layout_safely(1, Change::Remove { name: node(4) }).await.unwrap();
-            wait_until("all findings have cleared", async || findings().await.is_empty()).await;
+            wait_until("all findings have cleared", async || examine().await.diagnosis.findings.is_empty()).await;
         });
     }
 }

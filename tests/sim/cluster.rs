@@ -129,6 +129,8 @@ pub(crate) struct Setup {
     pub(crate) disconnects_in_outage: bool,
     /// The master name under which the Redis listeners answer Sentinel clients.
     pub(crate) sentinel_name: Option<&'static str>,
+    /// The contents of the users file of the Redis listeners.
+    pub(crate) users_file: Option<&'static str>,
     /// The namespace of Redis database 1.
     pub(crate) second_database: Option<Namespace>,
     /// Makes joining nodes name no site.
@@ -500,6 +502,7 @@ impl Cluster {
             pipelines: Some(if self.setup.orders_writes { PipelineOrder::Writes } else { PipelineOrder::Concurrent }),
             disconnects_in_outage: self.setup.disconnects_in_outage,
             sentinel_name: self.setup.sentinel_name.map(str::to_owned),
+            users: self.setup.users_file.map(|text| text.parse().unwrap()),
             ..listeners::settings()
         };
         let settings = match self.setup.has_default_listeners {

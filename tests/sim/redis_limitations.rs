@@ -132,7 +132,8 @@ fn errors_give_the_true_reason() {
 fn finding_has_its_own_alert() {
     let rules = include_str!("../../deploy/alerts.yml").split("- alert: ");
     for rule in rules.filter(|rule| rule.contains("dynamomini_findings")) {
-        assert!(rule.contains(r#"finding!="redis_limitation""#) || rule.contains("severity: info"), "{rule}");
+        let selects_others = [r#"finding!="redis_limitation""#, r#"{finding="backup_overdue"}"#];
+        assert!(selects_others.iter().any(|text| rule.contains(text)) || rule.contains("severity: info"), "{rule}");
     }
 }
 

@@ -15,6 +15,7 @@ use tempfile::TempDir;
 use crate::directory::{Backup, BackupDirectory};
 use crate::plan::plan;
 use crate::reader::{BackupReader, ReadOptions};
+use crate::retention::{needs_new_series, prune};
 use crate::tests::metadata;
 use crate::verify::verify;
 use crate::writer::{BackupWriter, DirWriter};
@@ -307,4 +308,46 @@ fn does_not_resume_a_backup_that_would_be_incomplete() {
     fixture.add_unfinished(1, all(&["a"], None));
     fs::remove_file(fixture.file(1, "000001.dmb")).unwrap();
     assert_eq!(fixture.plan(all(&["a"], None), false), (2, None));
+}
+
+/// The start time of each backup equals its number.
+#[test]
+fn retention_keeps_whole_chains_and_the_state_at_the_cutoff() {
+    for (cutoff_ms, expected) in
+        [(0, &[][..]), (3, &[]), (4, &[]), (5, &[1, 2, 3]), (6, &[1, 2, 3]), (7, &[1, 2, 3, 4, 5])]
+    {
+        let fixture = Fixture::series();
+        for (number, parent) in [(4, None), (5, Some(4)), (6, None), (7, Some(6))] {
+            fixture.add(number, all(&["a"], parent));
+        }
+        assert_eq!(needs_new_series(fixture.path(), &Scope::All, cutoff_ms).unwrap(), cutoff_ms > 6);
+        assert_eq!(prune(fixture.path(), 7, cutoff_ms).unwrap(), expected, "{cutoff_ms}");
+        assert_eq!(BackupDirectory::read(fixture.path()).unwrap().backups.len(), 7 - expected.len());
+        assert_eq!(fixture.problems(None), [""; 0]);
+    }
+}
+
+#[test]
+fn retention_spares_other_clusters_and_scopes() {
+    let fixture = Fixture::new();
+    let mut other_cluster = all(&["a"], None);
+    other_cluster.metadata.lineages = vec!["ee".to_owned()];
+    fixture.add(1, other_cluster);
+    fixture.add(2, only("a"));
+    fixture.add(3, all(&["a"], None));
+    fixture.add(4, all(&["a"], None));
+    // An interrupted deletion has left these files.
+    fs::create_dir_all(fixture.path().join("deleting/rest")).unwrap();
+    assert_eq!(prune(fixture.path(), 4, u64::MAX).unwrap(), [3]);
+    assert!(!fixture.path().join("deleting").exists());
+}
+
+#[test]
+fn broken_series_does_not_replace_an_intact_one() {
+    let fixture = Fixture::series();
+    for (number, parent) in [(4, None), (5, Some(4)), (6, None)] {
+        fixture.add(number, all(&["a"], parent));
+    }
+    fixture.edit_manifest(4, |_| "corrupt".to_owned());
+    assert_eq!(prune(fixture.path(), 6, 6).unwrap(), [0; 0]);
 }

@@ -22,5 +22,6 @@ pub(super) fn metadata() -> BackupMetadata {
         quotas: [].into(),
         keyspaces: [].into(),
         redis_databases: Vec::new(),
+        users: [].into(),
     }
 }

@@ -46,7 +46,7 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show whether each member is joining, active or leaving. Also show any ownership change (rebalance) in progress.
+    /// Show the members, and which of them are joining or leaving. Also show any ownership change (rebalance) in progress.
     #[command(after_help = "The layout consists of the cluster's members, weights, zones and replication factors. \
 Every change to the layout creates a new layout version. During an ownership change, three extra columns show which \
 version each member has reached.

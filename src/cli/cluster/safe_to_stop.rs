@@ -19,7 +19,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[command(
     after_help = "The nodes are safe to stop if each of their keys keeps a majority of its replicas, and enough \
 replicas for the read and write levels of its namespace. A replica counts only if its node is ready, has caught up, \
-accepts writes and is connected to the other members.
+accepts writes and is connected to the other members. A node that would not start again with its current \
+configuration, certificates and users file is not safe to stop.
 
 The exit status is 1 if the nodes are not safe to stop. --wait ends at once if they would not be safe to stop even in a \
 healthy cluster, as with N = 1. Requires an administrator certificate. Each node gives the same answer about itself at \

@@ -34,7 +34,7 @@ fn members(survey: &LayoutSurvey) -> Vec<(&NodeName, &Role)> {
 }
 
 fn text(survey: &LayoutSurvey) -> String {
-    let mut rows = vec![row(["NODE", "STATE", "ZONE", "WEIGHT", "QUIC", "REPLACES", "USES", "ENFORCES", "HAS DATA"])];
+    let mut rows = vec![row(["NODE", "CHANGE", "ZONE", "WEIGHT", "QUIC", "REPLACES", "USES", "ENFORCES", "HAS DATA"])];
     let mut problems = String::new();
     for (name, role) in members(survey) {
         let response = survey.responses.iter().find(|(node, _)| node == name).map(|(_, status)| status);
@@ -52,7 +52,7 @@ fn text(survey: &LayoutSurvey) -> String {
         let weight = role.weight.to_string();
         rows.push(row([
             name.as_str(),
-            ownership_state(survey, name),
+            Some(ownership_state(survey, name)).filter(|state| *state != "active").unwrap_or("-"),
             role.zone.as_str(),
             &weight,
             &role.quic,
@@ -75,7 +75,7 @@ fn text(survey: &LayoutSurvey) -> String {
             text.push_str(&format!(
                 "\nownership change layout-{} in progress ({}):\n",
                 next.since,
-                next.stage.as_str()
+                next.stage.describe()
             ));
             let changes = survey.layout.differences();
             changes.iter().for_each(|change| text.push_str(&format!("  {}\n", change.describe())));

@@ -193,7 +193,7 @@ pub(super) fn is_applied(change: &Change, layout: &Layout) -> bool {
 }
 
 async fn progress(client: &Client, survey: &LayoutSurvey) -> String {
-    let stage = survey.layout.stage().map_or("finishing", |stage| stage.as_str());
+    let stage = survey.layout.stage().map_or("finishing", |stage| stage.describe());
     let since = survey.layout.next.as_ref().map(|next| next.since);
     let tasks = client.tasks(TaskOrder::List).await.map(|report| tasks::merge(report.tasks)).unwrap_or_default();
     let task_summary = tasks.iter().find(|task| Some(task.change) == since);

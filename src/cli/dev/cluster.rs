@@ -153,8 +153,10 @@ pub(super) fn check(context: &Context, paths: &ClusterPaths, spec: &Spec) -> any
         let inputs = Inputs { file, env: env.clone(), ..Inputs::default() };
         let config = load_node(&inputs, HostChecks::WithoutPorts, context.env.wall_ms()).into_result()?;
         cluster_settings.shutdown_timeout = cluster_settings.shutdown_timeout.max(config.timeouts.shutdown);
-        cluster_settings.is_redis_open |=
-            config.redis.as_ref().is_some_and(|redis| !redis.tls && redis.users.is_none());
+        cluster_settings.is_redis_open |= config
+            .redis
+            .as_ref()
+            .is_some_and(|redis| !redis.tls && redis.users.is_none() && redis.founding_password.is_none());
         cluster_settings.redis_tls |= config.redis.is_some_and(|redis| redis.tls);
     }
     cluster_settings.shutdown_timeout += NODE_GRACE;

@@ -7,34 +7,28 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 use anyhow::{Context as _, anyhow, bail};
-use data_encoding::HEXLOWER;
 use dynamomini_common::env::Env;
 use dynamomini_common::files::{create_directory, exclude_from_git};
 use dynamomini_common::text;
 use dynamomini_model::types::NodeName;
+use dynamomini_placement::catalog::password::{PasswordDigest, PasswordHash};
 use dynamomini_transport::certs::authority::{Algorithm, CA_CERT};
 use dynamomini_transport::certs::{Authority, Subject, store};
-use ring::digest;
-use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::init::node_config;
-use crate::init::node_config::{FOUNDING_TOKEN, REDIS_DIR, REDIS_SOCKET, USERS};
+use crate::init::node_config::{FOUNDING_TOKEN, REDIS_DIR, REDIS_SOCKET, RedisSettings, USERS};
 use crate::init::plan::{ExistingCluster, HostEntry, LostNode, NewNode, Plan, Storage};
 use crate::provision::CLIENT_CONFIG;
-use crate::{limits, provision};
+use crate::{limits, password, provision};
 
-/// The password of the Redis user.
+/// The first password of the Redis user `default`.
 pub(super) const PASSWORD: &str = "redis.password";
-/// The name of the Redis user. Clients that give only a password get this user.
-pub(super) const REDIS_USER: &str = "default";
 /// The shared settings. This file is written last, so it marks a complete cluster.
 const SETTINGS: &str = "init.json";
 /// The nodes and their hosts, in the format of netem's cluster file.
 const HOSTS: &str = "hosts";
 /// The validity of the certificates of nodes and the administrator. Apple's TLS clients accept no longer period.
 const CERTIFICATE_DAYS: u32 = 825;
-/// The number of random bytes in the password.
-const PASSWORD_BYTES: usize = 24;
 
 /// Reads the cluster in a directory. Returns `None` if the directory is missing or empty.
 pub(super) fn read(dir: &Path) -> anyhow::Result<Option<ExistingCluster>> {
@@ -74,9 +68,7 @@ pub(super) fn read_lost_node(dir: &Path, cluster: &ExistingCluster, name: &NodeN
     };
     let path = dir.join(name.as_str()).join("node.toml");
     let corrupt = || format!("{} is corrupt", path.display());
-    // The full error would quote the line, which may hold a password.
-    let config = read_text(&path)?.parse::<toml::Table>().map_err(|error| anyhow!("{}", error.message()));
-    let config = config.with_context(corrupt)?;
+    let config = read_node_config(&path)?;
 
     // A founding member has its location in the member list.
     let members = config.get("members").and_then(toml::Value::as_array).into_iter().flatten();
@@ -92,6 +84,30 @@ pub(super) fn read_lost_node(dir: &Path, cluster: &ExistingCluster, name: &NodeN
         zone: text("zone").map(str::parse).transpose().with_context(corrupt)?,
         site: text("site").map(str::parse).transpose().with_context(corrupt)?,
     })
+}
+
+fn read_node_config(path: &Path) -> anyhow::Result<toml::Table> {
+    // The full error would quote the line, which may hold a password.
+    read_text(path)?
+        .parse()
+        .map_err(|error: toml::de::Error| anyhow!("{} is corrupt: {}", path.display(), error.message()))
+}
+
+/// Reads the Redis settings that new hosts share with the existing ones.
+fn read_redis_settings(dir: &Path, existing: &[HostEntry]) -> anyhow::Result<RedisSettings> {
+    let mut settings = RedisSettings::default();
+    if dir.join(USERS).exists() {
+        settings.users_file = Some(read_text(&dir.join(USERS))?);
+    }
+    // The list of hosts may name nodes that were set up by hand.
+    let mut configs = existing.iter().map(|entry| dir.join(entry.name.as_str()).join("node.toml"));
+    if let Some(path) = configs.find(|path| path.exists())
+        && let Some(toml::Value::Table(mut table)) = read_node_config(&path)?.remove("redis")
+    {
+        table.retain(|key, _| ["databases", "prefixes"].contains(&key));
+        settings.routes = table;
+    }
+    Ok(settings)
 }
 
 fn read_text(path: &Path) -> anyhow::Result<String> {
@@ -118,14 +134,16 @@ fn read_hosts(path: &Path) -> anyhow::Result<Vec<HostEntry>> {
 
 /// Writes the files of the new nodes, and those of the cluster if it is new.
 pub(super) fn write(env: &Env, dir: &Path, plan: &Plan) -> anyhow::Result<()> {
-    if plan.is_new_cluster() {
+    let redis = if plan.is_new_cluster() {
         write_shared_files(env, dir, plan)?;
-    }
+        RedisSettings { founding_password: Some(write_password(dir)?), ..RedisSettings::default() }
+    } else {
+        read_redis_settings(dir, &plan.existing)?
+    };
 
     let ca = Authority::load(dir)?;
-    let users = read_text(&dir.join(USERS))?;
     for node in &plan.nodes {
-        write_node(env, &dir.join(node.name.as_str()), plan, node, &ca, &users)?;
+        write_node(env, &dir.join(node.name.as_str()), plan, node, &ca, &redis)?;
     }
     let hosts = plan.nodes.iter().map(|NewNode { name, host, .. }| format!("{name} {host} ssh={host}"));
     append_lines(&dir.join(HOSTS), hosts)?;
@@ -174,28 +192,36 @@ fn write_shared_files(env: &Env, dir: &Path, plan: &Plan) -> anyhow::Result<()> 
     let client_config = provision::client_config(plan.settings.name.as_str(), nodes, &admin);
     store::write_public(&dir.join(CLIENT_CONFIG), &client_config, false)?;
 
-    let mut secret = [0; PASSWORD_BYTES];
-    SystemRandom::new().fill(&mut secret).map_err(|_| anyhow!("failed to get random bytes for the password"))?;
-    let password = HEXLOWER.encode(&secret);
-    let hash = HEXLOWER.encode(digest::digest(&digest::SHA256, password.as_bytes()).as_ref());
-    let users = format!("# Name, SHA-256 hash of the password, and grants.\n{REDIS_USER} {hash} *:*+script\n");
-    store::write_private(&dir.join(PASSWORD), &format!("{password}\n"), false)?;
-    store::write_private(&dir.join(USERS), &users, false)?;
-
     let header = "# The nodes and their hosts, for `dynamomini init` and netem.\n";
     Ok(store::write_public(&dir.join(HOSTS), header, false)?)
 }
 
-fn write_node(env: &Env, dir: &Path, plan: &Plan, node: &NewNode, ca: &Authority, users: &str) -> anyhow::Result<()> {
+/// Generates the first password, and returns its hash.
+fn write_password(dir: &Path) -> anyhow::Result<PasswordHash> {
+    let generated = password::generate()?;
+    store::write_private(&dir.join(PASSWORD), &format!("{generated}\n"), false)?;
+    password::hash(&PasswordDigest::of(generated.as_bytes()))
+}
+
+fn write_node(
+    env: &Env,
+    dir: &Path,
+    plan: &Plan,
+    node: &NewNode,
+    ca: &Authority,
+    redis: &RedisSettings,
+) -> anyhow::Result<()> {
     // This fails if the directory exists, so concurrent runs cannot give one name to two hosts.
     DirBuilder::new().mode(0o700).create(dir).with_context(|| format!("failed to create {}", dir.display()))?;
     let subject = Subject::node(node.name.clone(), &[node.host.to_string()])?;
     provision::issue(env, ca, &subject, dir, CERTIFICATE_DAYS)?;
-    store::write_private(&dir.join(USERS), users, false)?;
+    if let Some(users) = &redis.users_file {
+        store::write_private(&dir.join(USERS), users, false)?;
+    }
 
     let write = |name: &str, text: &str| store::write_public(&dir.join(name), text, false);
     write(CA_CERT, ca.cert_pem())?;
-    write("node.toml", &node_config::text(plan, node))?;
+    write("node.toml", &node_config::text(plan, node, redis))?;
     write("install", include_str!("install"))?;
     if plan.is_new_cluster() {
         write(

@@ -3,12 +3,13 @@
 use std::path::Path;
 
 use dynamomini_common::limits::REPLICAS_DEFAULT;
+use dynamomini_placement::catalog::password::PasswordHash;
 
 use crate::init::plan::{NewNode, Plan, SharedSettings, Storage};
 use crate::provision::toml_string;
 use crate::{limits, provision};
 
-/// The file of Redis users, next to `node.toml`.
+/// The file of Redis users, next to `node.toml`. Only the directory of a cluster from 0.5.0 or earlier has one.
 pub(super) const USERS: &str = "redis.users";
 /// The file with which a founding member starts a new cluster, next to `node.toml`.
 pub(super) const FOUNDING_TOKEN: &str = "founding.token";
@@ -16,7 +17,18 @@ pub(super) const FOUNDING_TOKEN: &str = "founding.token";
 pub(super) const REDIS_SOCKET: &str = "/run/dynamomini-redis/socket";
 pub(super) const REDIS_DIR: &str = "/var/lib/dynamomini-redis";
 
-pub(super) fn text(plan: &Plan, node: &NewNode) -> String {
+/// The Redis settings that do not come from the flags.
+#[derive(Default)]
+pub(super) struct RedisSettings {
+    /// The first password, which only the founding members get. The others find the users in the catalog.
+    pub(super) founding_password: Option<PasswordHash>,
+    /// The contents of the directory's users file.
+    pub(super) users_file: Option<String>,
+    /// The settings with which the existing hosts map keys to namespaces.
+    pub(super) routes: toml::Table,
+}
+
+pub(super) fn text(plan: &Plan, node: &NewNode, redis: &RedisSettings) -> String {
     let settings = &plan.settings;
     let mut text = format!("# The node on {}. `dynamomini config keys` lists all settings.\n", node.host);
     text += &format!("\n[cluster]\nname = {}\n", toml_string(&settings.name));
@@ -43,6 +55,7 @@ pub(super) fn text(plan: &Plan, node: &NewNode) -> String {
 
     text += &format!("\n{}", provision::tls_table(&provision::tls_files(Path::new(""), node.name.as_str())));
     text += &listeners(settings);
+    text += &redis_table(settings, redis);
     if settings.storage == Storage::Redis {
         text += "\n[storage]\nengine = \"redis\"\n# The server that redis.conf describes.\n";
         text += &format!("redis.url = \"unix://{REDIS_SOCKET}\"\n");
@@ -67,13 +80,26 @@ fn listeners(settings: &SharedSettings) -> String {
     }
     let wildcard = if settings.ipv6 { "[::]" } else { "0.0.0.0" };
     text += &format!("# Redis clients connect with TLS.\nredis = \"{wildcard}:{}\"\n", settings.redis_port);
+    text
+}
 
-    text += &format!("\n[redis]\nusers = \"{USERS}\"\n");
+fn redis_table(settings: &SharedSettings, redis: &RedisSettings) -> String {
+    let mut text = "\n[redis]\n".to_owned();
+    if let Some(hash) = &redis.founding_password {
+        text += "# The first password of the user `default`. Change it with `dynamomini user rotate default`.\n";
+        text += &format!("founding_password = {}\n", toml_string(String::from(hash.clone())));
+    }
+    if redis.users_file.is_some() {
+        text += &format!("users = \"{USERS}\"\n");
+    }
+    for (key, value) in &redis.routes {
+        text += &format!("{key} = {value}\n");
+    }
     if settings.atomic {
         text += "mode = \"standalone\"\n";
     }
     if settings.sharded {
-        for (key, value) in provision::SHARDED {
+        for (key, value) in provision::SHARDED.into_iter().filter(|(key, _)| !redis.routes.contains_key(*key)) {
             text += &format!("{key} = \"{value}\"\n");
         }
     }

@@ -4,10 +4,12 @@ use std::fmt;
 use std::path::Path;
 
 use dynamomini_common::limits::REPLICAS_DEFAULT;
+use dynamomini_placement::catalog::users::DEFAULT_USER;
 use dynamomini_transport::certs::authority::{CA_CERT, CA_KEY};
 use serde::Serialize;
 
-use crate::init::directory::{PASSWORD, REDIS_USER};
+use crate::init::directory::PASSWORD;
+use crate::init::node_config::USERS;
 use crate::init::plan::{NewNode, Plan, Storage};
 use crate::program::shell_quote;
 use crate::provision::CLIENT_CONFIG;
@@ -69,6 +71,13 @@ impl Summary {
         }
 
         let mut notes = Vec::new();
+        if dir.join(USERS).exists() {
+            notes.push(format!(
+                "New hosts get a copy of {0}, which may have outdated passwords. Move the current users into the cluster \
+                 with `{program} user import FILE`, and delete {0}.",
+                path(USERS)
+            ));
+        }
         if plan.is_new_cluster() {
             notes.push(format!("Keep {} secret, and do not copy it to the hosts.", path(CA_KEY)));
             if plan.nodes.len() < usize::from(REPLICAS_DEFAULT) {
@@ -101,7 +110,7 @@ impl Summary {
             client_config: path(CLIENT_CONFIG),
             storage: settings.storage,
             redis_port: settings.redis_port,
-            redis_user: REDIS_USER,
+            redis_user: DEFAULT_USER,
             redis_password_file: path(PASSWORD),
             nodes: plan.nodes.iter().map(summarize).collect(),
             connect,

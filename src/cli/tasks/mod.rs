@@ -27,8 +27,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, clap::Args)]
 #[command(after_help = "KIND   rebalance: a whole ownership change, such as a node joining or leaving
        copy: one node fetches the partitions that were newly assigned to it
-       shed: the cleanup, in which one node deletes the partitions that it no longer owns
-       repair: an anti-entropy run started with the `repair` command
+       cleanup (\"shed\" in JSON): one node deletes the partitions that it no longer owns
+       repair: an anti-entropy run started with the `repair` command, or the recovery of a node
 STATE  pending, running, paused, done, failed or cancelled
 DONE   the number of completed partitions, out of the total. If namespaces have different replication factors (N),
        each partition is counted once for each distinct replication factor
@@ -63,7 +63,7 @@ enum Command {
         #[command(flatten)]
         connect: Connect,
     },
-    /// Pause a `copy` or `shed` task. Pausing a `rebalance` task pauses the copying on all nodes. A task stays paused
+    /// Pause a `copy` or `cleanup` task. Pausing a `rebalance` task pauses the copying on all nodes. A task stays paused
     /// even if its node restarts.
     Pause {
         /// The task ID, as shown by `list`.
@@ -184,7 +184,7 @@ impl TaskList {
             };
             row([
                 &task.id,
-                task.kind.as_str(),
+                task.kind.describe(),
                 task.state.as_str(),
                 &format!("{} %", task.percent()),
                 &format!("{}/{}", task.done, task.total),
@@ -211,7 +211,7 @@ impl TaskList {
 
 fn show(context: &Context, task: &TaskSummary) -> anyhow::Result<()> {
     context.output.print(&task.object(), |_| {
-        let mut text = format!("{} ({}): {}\n", task.id, task.kind.as_str(), task.description);
+        let mut text = format!("{} ({}): {}\n", task.id, task.kind.describe(), task.description);
         text.push_str(&format!("{}, {}\n", task.state.as_str(), task.progress()));
         text.push_str(&format!("{} records, {}\n", task.records, bytes(task.bytes)));
         task.waits_for.iter().for_each(|reason| text.push_str(&format!("waiting: {reason}\n")));
@@ -227,7 +227,7 @@ fn pause_or_resume(context: &Context, connect: Connect, id: &str, command: TaskO
         let list = TaskList::new(report);
         let task = list.find(id)?;
         if !found {
-            bail!("a {} task cannot be paused; only copy, shed and rebalance tasks can", task.kind.as_str());
+            bail!("a {} task cannot be paused; only copy, cleanup and rebalance tasks can", task.kind.describe());
         }
         if task.state.has_ended() {
             bail!("task {id} is already {}", task.state.as_str());
@@ -244,7 +244,7 @@ async fn cancel(context: &Context, client: &Client, id: &str, yes: bool) -> anyh
     let list = TaskList::new(client.tasks(TaskOrder::List).await?);
     let task = list.find(id)?;
     if task.change == 0 || task.kind == TaskKind::Shed {
-        bail!("a {} task cannot be cancelled, only paused: `dynamomini tasks pause {id}`", task.kind.as_str());
+        bail!("a {} task cannot be cancelled, only paused: `dynamomini tasks pause {id}`", task.kind.describe());
     }
     let in_progress = client.refresh().await?.layout().next.as_ref().map(|next| next.since);
     if in_progress != Some(task.change) {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use dynamomini_client::ClientBuilder;
 use dynamomini_model::types::{ConflictPolicy, Consistency, Namespace, RateLimit};
 
+use crate::merge::Inputs;
 use crate::node::{Durability, EngineConfig, Preset};
 use crate::redis::{RedisEndpoint, Secret};
 use crate::tests::{NODE, NOW_MS, file, fixture_dir, mask_fixture_dir};
@@ -239,4 +240,21 @@ fn builds_client_config() {
     assert_eq!((config.r, config.w), (Some(Consistency::Count(2)), Some(Consistency::All)));
     assert_eq!(config.timeout, Duration::from_millis(700));
     assert_eq!(config.namespace.as_str(), "orders");
+}
+
+#[test]
+fn redis_listener_drains_and_uses_tls_by_default_unless_on_loopback() {
+    let listener = |sets: &[&str]| {
+        let inputs = Inputs { sets: sets.iter().map(ToString::to_string).collect(), ..file("listener", NODE) };
+        let config = load_node(&inputs, HostChecks::None, NOW_MS).into_result().ok()?;
+        config.redis.map(|redis| (redis.tls, redis.drain.as_millis()))
+    };
+    let [public, loopback] = ["listen.redis=0.0.0.0:6379", "listen.redis=127.0.0.1:6379"];
+    assert_eq!(listener(&[public]), Some((true, 3_000)));
+    assert_eq!(listener(&[public, "redis.tls=false"]), Some((true, 3_000)));
+    assert_eq!(listener(&[public, "redis.plaintext=true", "redis.drain_ms=0"]), Some((false, 0)));
+    assert_eq!(listener(&[loopback]), Some((false, 0)));
+    assert_eq!(listener(&[loopback, "redis.tls_cert=c", "redis.tls_key=k"]), Some((true, 0)));
+    assert_eq!(listener(&[public, "redis.tls_cert=c"]), None);
+    assert_eq!(listener(&[public, "redis.plaintext=true", "redis.tls=true"]), None);
 }

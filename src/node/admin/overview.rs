@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dynamomini_common::env::millis;
 use dynamomini_common::meter::Distribution;
-use dynamomini_doctor::{QueryResult, is_lossy};
+use dynamomini_doctor::{NodeState, QueryResult, is_lossy};
 use dynamomini_model::types::{Namespace, NamespacePolicy, RateLimit, Site, Zone};
 use dynamomini_wire::examine::{LinkReport, NodeReport, TrafficInterval};
 use dynamomini_wire::gossip::{MemberStatus, MembersReport};
@@ -32,6 +32,7 @@ pub(crate) fn object(overview: &Overview) -> Value {
         "partitions": partitions,
         "gossip": members.gossip,
         "findings": health["findings"],
+        "merged": health["merged"],
         "availability": health["availability"],
         "namespaces": namespaces.iter().map(|entry| namespace(overview, entry)).collect::<Vec<_>>(),
         "accepted": health["accepted"],
@@ -116,6 +117,7 @@ fn member(member: &MemberStatus, node_report: Option<&QueryResult>, share: Optio
     let mut object = json!({
         "id": member.name.as_str(),
         "state": member.state.as_str(),
+        "status": NodeState::of_member(member, node_report).to_string(),
         "since_ms": member.since_ms,
         "reachable": node_report.map(|node_report| node_report.report.is_ok()),
         "ownership": member.ownership,

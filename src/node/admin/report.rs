@@ -64,9 +64,11 @@ pub fn health(diagnosis: &Diagnosis) -> Value {
         })
     };
     json!({
-        "healthy": diagnosis.findings.is_empty(),
+        "healthy": diagnosis.is_healthy(),
         "findings": findings(&diagnosis.findings),
+        "merged": findings(&diagnosis.merged),
         "accepted": findings(&diagnosis.accepted),
+        "notes": diagnosis.notes,
         "availability": diagnosis.availability.iter().map(availability).collect::<Vec<_>>(),
     })
 }

@@ -23,7 +23,7 @@ const INDEX: &str = "\
 /health/ready/NAMESPACE
                the same, but 200 only if the node can serve all requests of that namespace
 /health/safe-to-stop
-               200 if stopping this node leaves all keys available, 503 if not yet, or 409 if it never would
+               200 if this node can restart with all keys available, 503 if not yet, or 409 if it never would
 /status        this node's status, as JSON
 /log           the current log filters (to change them: dynamomini log-level)
 ";

@@ -16,7 +16,8 @@ use dynamomini_storage::{LossCause, MemoryPressure, MemoryReport};
 use dynamomini_transport::trust::ExpiringPeer;
 use dynamomini_transport::{ChainLink, Identity, TlsMaterial};
 use dynamomini_wire::examine::{
-    AlertKind, CertificateExpiry, DiskSpace, FailingJob, NodeDetails, NodeLoad, OpenFiles, QuotaUsage, StorageAlert,
+    AlertKind, BackupAge, CertificateExpiry, DiskSpace, FailingJob, NodeDetails, NodeLoad, OpenFiles, QuotaUsage,
+    StorageAlert,
 };
 use dynamomini_wire::relay::SiteLag;
 use tokio::time::{Instant, timeout};
@@ -31,7 +32,7 @@ const REDIS_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) async fn details(core: &Core) -> NodeDetails {
     let storage_alerts = storage_alerts(core).await;
-    let disk = disk_space(core).await;
+    let (disk, start_problems) = tokio::join!(disk_space(core), start_problems(core));
     let restores = core.atomic.unfinished_restores().await;
     let view = core.view();
     let mut site_rtts_us: BTreeMap<Site, u64> = BTreeMap::new();
@@ -44,6 +45,8 @@ pub(super) async fn details(core: &Core) -> NodeDetails {
 
     let gc = gc::status(&core.repairer);
     let load = load(core);
+    let redis_certificate = core.redis_certificate.lock().clone();
+    let redis_chain = redis_certificate.as_ref().map_or(&[][..], |certificate| certificate.chain_links());
     NodeDetails {
         wall_ms: core.env.host_ms(),
         corrupt_records: core.activity.corrupt_records(&core.meters),
@@ -51,7 +54,16 @@ pub(super) async fn details(core: &Core) -> NodeDetails {
         disk,
         files: core.process.host.usage().map(|usage| OpenFiles { open: usage.open_files, limit: usage.open_files_max }),
         settings: settings(core),
+        route_conflicts: core.route_check.conflict().map(|conflict| conflict.settings()).unwrap_or_default(),
+        last_backup: view.catalog().last_backup.map(|backup| BackupAge {
+            age_ms: core.env.wall_ms().saturating_sub(backup.started_ms),
+            overdue_after_ms: backup.overdue_after_ms,
+        }),
         certificates: certificates(&core.peers.endpoint().chain(), core.env.host_ms()),
+        redis_certificates: certificates(redis_chain, core.env.host_ms()),
+        redis_connections: core.redis_meters.connection_report(),
+        rejected_reloads: core.process.host.rejected_reloads(),
+        start_problems,
         repair: sync::repair_state(&core.repairer),
         siblings: core.meters.sibling_peak.read(),
         tasks: tasks::local_tasks(core).into_iter().filter(|task| !task.state.has_ended()).collect(),
@@ -82,6 +94,18 @@ async fn disk_space(core: &Core) -> Option<DiskSpace> {
     core.disk.run(&core.env, "report/disk", measuring).await.unwrap_or_else(|error| {
         tracing::debug!(%error, "failed to read the disk size");
         None
+    })
+}
+
+/// Checks the node's files as they are now, because an operator may have edited them just before a restart.
+async fn start_problems(core: &Core) -> Vec<String> {
+    let host = core.process.host.clone();
+    let env = core.env.clone();
+    let now_ms = env.host_ms();
+    let checking = async move { env.blocking(move || host.start_problems(now_ms)).await.unwrap_or_default() };
+    core.config_disk.run(&core.env, "report/files", checking).await.unwrap_or_else(|error| {
+        tracing::debug!(%error, "failed to check the configuration");
+        Vec::new()
     })
 }
 

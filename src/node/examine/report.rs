@@ -71,7 +71,13 @@ pub(crate) async fn report(core: &Core, scope: ReportScope) -> NodeReport {
 
 fn readiness_report(core: &Core) -> NodeReport {
     let sentinel_master = *core.sentinel_vote.lock();
-    NodeReport { not_ready: readiness::not_ready(core), sentinel_master, ..NodeReport::new(core.own_name()) }
+    let redis_routes = core.route_check.own.get().cloned();
+    NodeReport {
+        not_ready: readiness::not_ready(core),
+        sentinel_master,
+        redis_routes,
+        ..NodeReport::new(core.own_name())
+    }
 }
 
 async fn stats(core: &Core) -> NodeStats {

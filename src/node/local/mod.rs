@@ -21,6 +21,7 @@ use dynamomini_model::types::{NodeId, TraceId};
 use dynamomini_model::version::RequestId;
 use dynamomini_placement::view::ClusterView;
 use dynamomini_transport::Endpoint;
+use dynamomini_transport::tls::ServerCertificate;
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::rpc::Reply;
 pub use principal::Principal;
@@ -85,6 +86,11 @@ impl LocalClient {
     /// Returns the node's QUIC endpoint, whose certificates and trust store other listeners share.
     pub fn endpoint(&self) -> &Endpoint {
         self.core().peers.endpoint()
+    }
+
+    /// Returns the certificate that the Redis listener presents instead of the node's, if it has one.
+    pub fn redis_certificate(&self) -> Option<Arc<ServerCertificate>> {
+        self.core().redis_certificate.lock().clone()
     }
 
     /// Returns the memory that buffers and scripts may still take.

@@ -170,7 +170,7 @@ impl Serve {
         self.check_sender_layout(traced)?;
         if let (Identity::Node(name), Some(peer)) = (caller.identity, caller.peer) {
             rights::check_release(name, peer.release(), &traced.request)?;
-            rights::check_groups(&self.0, name, peer.protocol())?;
+            rights::check_features(&self.0, name, peer.protocol())?;
             self.0.peers.check_sender(name, caller.sent.unwrap_or(caller.arrived), &traced.request)?;
             self.0.rebalancer.check_earlier_member(traced.request.properties().kind, traced.layout)?;
         }

@@ -10,10 +10,12 @@ use serde::{Deserialize, Serialize};
 use crate::catalog::error::CatalogError;
 use crate::catalog::revocations::RevocationChange;
 use crate::catalog::settings::NamespaceSettings;
-use crate::catalog::{Catalog, NamespaceEntry, Proposal};
+use crate::catalog::users::UserChange;
+use crate::catalog::{Catalog, LastBackup, NamespaceEntry, Proposal};
 use crate::cluster_info::ClusterInfo;
 use crate::layout::Layout;
 use crate::redis_mapping::RedisMapping;
+use crate::redis_routes::RedisRoutes;
 use crate::site_copies::SiteCopies;
 use crate::{anchor, limits};
 
@@ -54,6 +56,12 @@ pub enum CatalogChange {
     /// Selects the namespace of Redis database 0. Only a restore makes this change.
     #[doc(hidden)]
     RedisMapping(RedisMapping),
+    /// Changes the users.
+    User(UserChange),
+    /// Records the cluster's mapping of Redis keys. Only nodes make this change.
+    RedisRoutes(RedisRoutes),
+    /// Records a successful backup.
+    Backup(LastBackup),
 }
 
 impl CatalogChange {
@@ -87,6 +95,12 @@ impl CatalogChange {
                 return Err(CatalogError::NoChange(format!("Redis database 0 is already {}", mapping.namespace())));
             }
             Self::RedisMapping(mapping) => draft.catalog.choices.redis_mapping = Some(*mapping),
+            Self::User(change) => draft.catalog.users = change.apply(&catalog.users)?,
+            Self::RedisRoutes(routes) if Some(routes) == catalog.redis_routes.as_ref() => {
+                return Err(CatalogError::NoChange("the cluster already has this mapping of Redis keys".to_owned()));
+            }
+            Self::RedisRoutes(routes) => draft.catalog.redis_routes = Some(routes.clone()),
+            Self::Backup(backup) => draft.catalog.last_backup = Some(backup.after(catalog.last_backup)),
         }
 
         let Draft { layout, catalog, .. } = draft;
@@ -111,6 +125,9 @@ impl CatalogChange {
             Self::Revocation(change) => change.describe(),
             Self::KeyspaceEvents(flags) => format!("set the keyspace events to '{flags}'"),
             Self::RedisMapping(mapping) => format!("map Redis database 0 to namespace {}", mapping.namespace()),
+            Self::User(change) => change.describe(),
+            Self::RedisRoutes(_) => "record the mapping of Redis keys".to_owned(),
+            Self::Backup(_) => "record a backup".to_owned(),
         }
     }
 }

@@ -12,8 +12,11 @@
 mod change;
 mod choices;
 mod error;
+mod last_backup;
+pub mod password;
 pub mod revocations;
 mod settings;
+pub mod users;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,14 +28,18 @@ use dynamomini_model::keyspace;
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::types::{Namespace, NamespacePolicy, NodeId, Quota, RateLimit};
 pub use error::CatalogError;
+pub use last_backup::LastBackup;
 use revocations::Revocations;
 use serde::{Deserialize, Serialize};
 pub use settings::NamespaceSettings;
+use users::Users;
 
 use crate::layout::Layout;
 use crate::limits;
+use crate::redis_routes::RedisRoutes;
 
-/// The namespaces and revocations that a majority of the members has agreed on.
+/// The namespaces, users and revocations that a majority of the members has agreed on. It contains password hashes, so only
+/// nodes and administrators may read it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Catalog {
     /// The layout version with which this catalog was decided, or 0 if the catalog has never changed.
@@ -56,6 +63,15 @@ pub struct Catalog {
     /// The choices of an operator. This field follows the out-of-date member.
     #[serde(skip)]
     pub choices: Choices,
+    /// The users of the Redis listeners. This field follows the choices.
+    #[serde(skip)]
+    pub users: Users,
+    /// The cluster's mapping of Redis keys, if a node has ever had another than the default. This field follows the users.
+    #[serde(skip)]
+    pub redis_routes: Option<RedisRoutes>,
+    /// The last successful backup. This field follows the routes.
+    #[serde(skip)]
+    pub last_backup: Option<LastBackup>,
 }
 
 /// A member that may have missed a garbage collection (see `docs/design/tombstones.md`).
@@ -105,6 +121,15 @@ impl Catalog {
     /// Iterates over the namespaces with key groups.
     pub fn grouped(&self) -> impl Iterator<Item = &Namespace> {
         self.namespaces.iter().filter(|(_, entry)| entry.keyspace.has_groups()).map(|(name, _)| name)
+    }
+
+    /// Describes a feature in use with which a node of 0.5.0 cannot run. That release would place the keys of a group in the
+    /// wrong partitions. It would also accept old passwords, and drop the users from the next catalog that it proposes.
+    pub fn feature_of_0_6(&self) -> Option<String> {
+        match self.grouped().next() {
+            Some(namespace) => Some(format!("namespace {namespace} has key groups")),
+            None => (!self.users.active.is_empty()).then(|| "the catalog has users".to_owned()),
+        }
     }
 
     /// Returns the member that garbage collection and hinted handoff do without.
@@ -226,6 +251,7 @@ impl Catalog {
             && self.quotas.keys().all(|name| self.namespaces.contains_key(name))
             && self.dropped.len() <= limits::DROPPED_NAMESPACES_MAX
             && self.revocations.is_sound()
+            && self.users.is_sound()
             && self.encoded_size() <= limits::CATALOG_BYTES_MAX
     }
 

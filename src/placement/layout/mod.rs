@@ -75,6 +75,15 @@ impl Stage {
             Self::Reading => "reading",
         }
     }
+
+    /// Describes the stage for operators.
+    pub fn describe(self) -> &'static str {
+        match self {
+            Self::Spreading => "informing all nodes",
+            Self::Copying => "copying",
+            Self::Reading => "switching to the new owners",
+        }
+    }
 }
 
 /// An ownership change in progress.

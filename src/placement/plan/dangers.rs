@@ -111,13 +111,11 @@ fn check_liveness(change: &Change, observations: &Observations) -> Vec<String> {
     let is_alive = |name: &NodeName| observations.alive.contains(name);
     let message = match change {
         Change::Remove { name } if is_alive(name) => {
-            format!(
-                "{name} is alive: use `leave` to hand over its data; `remove` is for a node that is permanently lost"
-            )
+            format!("{name} is up: use `leave` to hand over its data; `remove` is for a node that is permanently lost")
         }
         Change::Replace { old, .. } if is_alive(old) => {
             format!(
-                "{old} is alive, and `replace` is for a node that is permanently lost; join the new node, then let \
+                "{old} is up, and `replace` is for a node that is permanently lost; join the new node, then let \
                  {old} leave"
             )
         }

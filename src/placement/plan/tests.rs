@@ -89,7 +89,7 @@ fn dangers_are_reported() {
     assert!(danger(&THREE, &all, &leave("n3")).contains("there would be 2 nodes for 3 copies"));
     assert!(danger(&four, &all, &leave("n3")).contains("no node would be left in zone b"));
     assert_eq!(danger(&four, &all, &leave("n4")), "");
-    assert!(danger(&four, &all, &remove("n4")).contains("n4 is alive: use `leave`"));
+    assert!(danger(&four, &all, &remove("n4")).contains("n4 is up: use `leave`"));
     assert!(danger(&four, &all[..3], &leave("n4")).contains("use `remove`"));
     assert_eq!(danger(&four, &all[..3], &remove("n4")), "");
     let one = Change::Weight { name: name("n3"), weight: 50 };
@@ -111,7 +111,7 @@ fn dangers_are_reported() {
         Err(PlanError::Change(ChangeError::Busy))
     ));
     let replace = Change::Replace { old: name("n2"), new: name("n9"), quic: "n9:1".to_owned() };
-    assert!(danger(&THREE, &["n1", "n2", "n3", "n9"], &replace).contains("n2 is alive"));
+    assert!(danger(&THREE, &["n1", "n2", "n3", "n9"], &replace).contains("n2 is up"));
     assert_eq!(danger(&THREE, &["n1", "n3", "n9"], &replace), "");
 }
 

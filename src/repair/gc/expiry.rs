@@ -40,7 +40,7 @@ async fn strip(repairer: &Repairer, now_ms: u64) {
         }
 
         let stripped = repairer.replica.strip(keys, now_ms).await;
-        track("strip expired values", "", &stripped);
+        track("remove expired values", "", &stripped);
         // After a failure, the next survey (the scan that looks for garbage) queues these records again.
         let Ok(stripped) = stripped else { return };
         repairer.meters.values_stripped.count(stripped);

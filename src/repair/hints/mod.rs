@@ -190,7 +190,7 @@ async fn deliver_bucket_hint(
     }
 
     let delivered = bucket::deliver(repairer, target, bucket, bucket_hint).await;
-    track("deliver a bucket hint", format_args!("bucket {bucket} for {target}"), &delivered);
+    track("deliver the missed writes of a partition", format_args!("bucket {bucket} for {target}"), &delivered);
     if delivered.is_err() {
         remaining.add_bucket_hint(bucket, created_ms);
     }

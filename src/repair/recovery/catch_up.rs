@@ -297,7 +297,7 @@ impl<'a> CatchUp<'a> {
             promises::fence_lost_votes(repairer, trees, is_precaution(repairer)).await
         };
         let fenced = fenced.await;
-        track("invalidate the consensus votes that were lost", "", &fenced);
+        track("cancel the writes that were in progress when data was lost", "", &fenced);
         self.fenced.extend(fenced.iter().flatten());
         fenced.is_ok()
     }
@@ -399,7 +399,8 @@ impl<'a> CatchUp<'a> {
             let sources = owners.filter(|owner| repairer.serves(*owner, ReadScope::Tree(*tree)));
             exchanges.extend(sources.min_by_key(|owner| view.is_remote(*owner)).map(|owner| (*tree, owner)));
         }
-        let step = repairer.recovery.steps.begin("prefill", "copies the partitions that wait", exchanges.len());
+        let step =
+            repairer.recovery.steps.begin("prefill", "copies partitions from the owners that are up", exchanges.len());
         let select = |_: Pair, differs: bool| {
             step.advance();
             differs
@@ -466,7 +467,7 @@ async fn rejecting_owners(repairer: &Repairer, began: Instant) -> Vec<NodeId> {
 async fn dispensable_member(base: &NodeHandles, owned: &[TreeId]) -> Option<NodeId> {
     let member = base.views.catalog().out_of_date.filter(|entry| entry.member != base.id)?.member;
     let has_mark = checkpoints::has_absent_mark(base, member).await;
-    track("read the mark of the absent member", "", &has_mark);
+    track("read the absence of a member from the store", "", &has_mark);
     if matches!(has_mark, Ok(true)) && !base.replica.has_lost_records() {
         return Some(member);
     }

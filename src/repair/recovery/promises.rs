@@ -62,7 +62,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
             Some(_) if !repairer.replica.serves(ReadScope::Any) => {}
             // The owners must not change during a recovery, so waiting for an ownership change is no failure.
             Some(_) if repairer.view().layout().next.is_some() => {}
-            Some(pending) => track("recover forgotten consensus promises", "", &recover(&repairer, &pending).await),
+            Some(pending) => track("complete the recovery from a restart", "", &recover(&repairer, &pending).await),
             None => repairer.recovery.settling_needs.lock().clear(),
         }
     }

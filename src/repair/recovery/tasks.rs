@@ -55,7 +55,11 @@ pub fn tasks(repairer: &Repairer) -> Vec<Task> {
     needed.remove(&repairer.id);
     let waits_for = repairer.describe_not_serving(needed);
     if !waits_for.is_empty() {
-        tasks.push(task("settle", "recovers its consensus promises", waits_for));
+        tasks.push(task(
+            "restart",
+            "completes its recovery from a restart; until then, some requests take extra round trips",
+            waits_for,
+        ));
     }
     tasks
 }

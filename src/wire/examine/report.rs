@@ -10,6 +10,7 @@ use dynamomini_common::meter::Distribution;
 use dynamomini_model::connect_failure::ConnectFailureCause;
 use dynamomini_model::storage_health::StorageHealth;
 use dynamomini_model::types::{Epoch, Namespace, NamespaceUsage, NodeId, NodeName, Quota, Site};
+use dynamomini_placement::redis_routes::{RedisRoutes, SettingConflict};
 use serde::{Deserialize, Serialize};
 
 use crate::blob::Blob;
@@ -27,7 +28,7 @@ pub const NEVER_HEARD_MS: u64 = u64::MAX;
 /// The fields of a [`NodeReport`] that a caller needs. The other fields keep their defaults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReportScope {
-    /// Only `not_ready` and `sentinel_master`. The node waits for neither its store nor gossip.
+    /// Only `not_ready`, `sentinel_master` and `redis_routes`. The node waits for neither its store nor gossip.
     Readiness,
     /// All fields except `details`.
     Status,
@@ -44,6 +45,8 @@ pub struct NodeReport {
     pub not_ready: Vec<NotReady>,
     /// The master that the node names to Sentinel clients.
     pub sentinel_master: Option<NodeId>,
+    /// The node's configured mapping of Redis keys, or `None` if it has no Redis listener.
+    pub redis_routes: Option<RedisRoutes>,
     /// The node's software version.
     #[serde(default)]
     pub version: String,
@@ -84,6 +87,7 @@ impl NodeReport {
             node,
             not_ready: Vec::new(),
             sentinel_master: None,
+            redis_routes: None,
             version: String::new(),
             uptime_s: 0,
             quic: String::new(),
@@ -155,10 +159,22 @@ pub struct NodeDetails {
     pub files: Option<OpenFiles>,
     /// The settings that must be the same on all nodes, by name.
     pub settings: Vec<(String, String)>,
+    /// The settings because of which the node rejects some Redis keys.
+    pub route_conflicts: Vec<SettingConflict>,
+    /// The cluster's last successful backup.
+    pub last_backup: Option<BackupAge>,
     /// The certificates in the node's chain, up to and including the CA, that are overdue for renewal.
     pub certificates: Vec<CertificateExpiry>,
     /// The certificates that administrators and clients have recently used although their renewal was overdue.
     pub client_certificates: Vec<CertificateExpiry>,
+    /// The certificates in the Redis listener's own chain that are overdue for renewal.
+    pub redis_certificates: Vec<CertificateExpiry>,
+    /// The connections of the Redis listener, if the node has one.
+    pub redis_connections: Option<RedisConnections>,
+    /// The errors of the reloads after which the node has kept its earlier certificates or users.
+    pub rejected_reloads: Vec<String>,
+    /// The problems of the configuration and its files that would keep the node from starting again.
+    pub start_problems: Vec<String>,
     /// The reasons why the node's certificate revocation lists may be out of date.
     pub crl_problems: Vec<String>,
     /// The node's anti-entropy state.
@@ -196,6 +212,15 @@ pub struct NodeDetails {
     pub unchosen_copies: Vec<Namespace>,
     /// The largest key group that the node stores.
     pub largest_group: Option<LargestGroup>,
+}
+
+/// The age of a backup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupAge {
+    /// The time since the backup started.
+    pub age_ms: u64,
+    /// The age from which the next backup is overdue, if there is a schedule.
+    pub overdue_after_ms: Option<u64>,
 }
 
 impl From<NodeReport> for NodeStatus {
@@ -626,6 +651,15 @@ pub struct OpenFiles {
     pub open: u64,
     /// The limit on open file descriptors.
     pub limit: u64,
+}
+
+/// The connections of a Redis listener.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RedisConnections {
+    pub open: u64,
+    pub limit: u64,
+    /// The number of connections that were rejected at the limit since the node started.
+    pub rejected: u64,
 }
 
 /// The expiry of a certificate.

@@ -178,6 +178,11 @@ fn limit_tables() {
             ("Node name", size(limits::NODE_NAME_MAX)),
             ("Namespace name", size(limits::NAMESPACE_NAME_MAX)),
             ("Grants of a client", count(dynamomini_transport::limits::GRANTS_MAX)),
+            ("Redis users, each about 130 bytes", size(dynamomini_placement::limits::USERS_BYTES_MAX)),
+            (
+                "Removed users that stay disabled in `redis.users`",
+                count(dynamomini_placement::limits::REMOVED_USERS_MAX),
+            ),
             ("Revoked keys", count(dynamomini_placement::limits::REVOCATIONS_MAX)),
             ("File of CRLs", size(dynamomini_transport::limits::CRL_BYTES_MAX)),
         ],
@@ -239,7 +244,10 @@ fn tables_of_script_and_load_limits() {
             ("Keys that wait for their turn on a node", count(dynamomini_node::limits::CLIENT_WORK_WAITING_MAX)),
             ("Total size of the client requests on a node", size(limits::WORK_BYTES_MAX)),
             ("QUIC connections per node", count(limits::CONNECTIONS_MAX)),
-            ("Redis connections per node", count(limits::REDIS_CONNECTIONS_MAX)),
+            (
+                "Redis connections per node, unless `redis.max_connections` is set",
+                count(limits::REDIS_CONNECTIONS_DEFAULT),
+            ),
             (
                 "Commands in flight per Redis connection; further ones wait",
                 count(dynamomini_commands::limits::REDIS_IN_FLIGHT_MAX),

@@ -8,6 +8,7 @@ mod conditional_writes;
 mod counters;
 mod events;
 mod expiry;
+mod idle_timeout;
 mod lazy_client;
 mod leases;
 mod listing;

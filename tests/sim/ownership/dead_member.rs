@@ -74,7 +74,8 @@ async fn waiting_tasks(cluster: &Cluster, admin: &Client) -> Vec<String> {
         }
         queries.push(query);
     }
-    let findings = doctor::diagnose(&view, &queries).findings.into_iter();
+    let diagnosis = doctor::diagnose(&view, &queries);
+    let findings = diagnosis.findings.into_iter().chain(diagnosis.merged);
     let waiting = findings.filter(|finding| finding.kind == Kind::TaskWaiting);
     waiting.map(|finding| format!("{}: {}", finding.summary, finding.evidence)).collect()
 }
@@ -245,7 +246,7 @@ fn new_disk_serves_the_partitions_without_the_dead_member() {
             tasks.iter().any(|task| {
                 task.contains("waiting for n5")
                     && task.contains("n2 catches up")
-                    && task.contains("n2 recovers its consensus")
+                    && task.contains("n2 completes its recovery")
                     && task.contains("extra round trips")
             })
         };

@@ -227,7 +227,7 @@ fn unsafe_change_is_rejected_unless_forced() {
         let error = cluster.change_layout_safely(1, leave.clone()).await.unwrap_err();
         assert!(error.contains("there would be 2 nodes for 3 copies"), "{error}");
         let error = cluster.change_layout_safely(1, Change::Remove { name: node(3) }).await.unwrap_err();
-        assert!(error.contains("n3 is alive"), "{error}");
+        assert!(error.contains("n3 is up"), "{error}");
         assert_eq!(cluster.layout_of(1).layout.version, 0);
         cluster.change_layout(1, leave).await.unwrap();
         wait_until_stable(&cluster).await;

@@ -147,7 +147,9 @@ impl<'a> Inspection<'a> {
         let noticeable: Vec<&Impairment> = self.lasting.iter().copied().filter(|one| self.is_noticeable(one)).collect();
         let queries = join_all(self.members.iter().map(|member| self.query(&admin, *member))).await;
         admin.close().await;
-        let Diagnosis { mut findings, availability, .. } = doctor::diagnose(self.injector.timeline.view(), &queries);
+        let Diagnosis { mut findings, merged, availability, .. } =
+            doctor::diagnose(self.injector.timeline.view(), &queries);
+        findings.extend(merged);
         findings.retain(|finding| finding.kind != Kind::SiteHoldsMajority);
 
         let violation = |finding: &Finding| Symptom::FalseFinding.with(format!("{finding:?}"));

@@ -77,6 +77,8 @@ pub(super) enum Feature {
     Sentinel,
     Backups,
     Namespaces,
+    /// An administrator rotates the password of a Redis user.
+    Users,
     Renames,
     /// Pipelined writes take effect in order, and a client relies on that.
     OrderedWrites,
@@ -152,7 +154,7 @@ pub(super) enum Feature {
 }
 
 /// Every feature, with the percentage of seeds that select it. Features that need much simulated time are rarer.
-const FEATURES: [(Feature, u32); 71] = [
+const FEATURES: [(Feature, u32); 72] = [
     (Feature::MoreNodes, 40),
     (Feature::Sites, 25),
     (Feature::LossyNetwork, 40),
@@ -188,6 +190,7 @@ const FEATURES: [(Feature, u32); 71] = [
     (Feature::Sentinel, 15),
     (Feature::Backups, 25),
     (Feature::Namespaces, 15),
+    (Feature::Users, 15),
     (Feature::Renames, 15),
     (Feature::OrderedWrites, 25),
     (Feature::Multiplexing, 25),
@@ -243,6 +246,9 @@ const KNOB_PERCENT: u32 = 35;
 const HUNG_DISK_PERCENT: u32 = 15;
 /// The percentages of seeds with Redis storage that have failovers and evictions in addition to their other faults.
 const SERVER_FAULTS: [(Fault, u32); 2] = [(Fault::FailOverServer, 40), (Fault::EvictRecords, 30)];
+
+/// The users file of the listeners with [`Feature::Users`]. The other applications do not authenticate.
+const USERS_FILE: &str = "default nopass *:*+script\napp nopass *:*";
 
 /// The namespaces of the applications that do not use the default namespace.
 pub(super) const CARTS: &str = "carts";
@@ -526,6 +532,7 @@ impl Plan {
             disconnects_at_gap: self.has(Feature::StrictSubscribers),
             disconnects_in_outage: self.has(Feature::OutageDisconnects),
             sentinel_name: self.has(Feature::Sentinel).then_some("swarm"),
+            users_file: self.has(Feature::Users).then_some(USERS_FILE),
             ..Setup::default()
         }
     }

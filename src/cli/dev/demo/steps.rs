@@ -263,7 +263,7 @@ impl<'a> Demo<'a> {
         let healed_at = Instant::now();
         wait_until("gossip reports all nodes as alive", async || self.check_gossip(&self.nodes, &[]).await).await?;
         let after = healed_at.elapsed();
-        let text = format!("After {:.1} s, every node reports all {} as alive.", after.as_secs_f64(), self.nodes.len());
+        let text = format!("After {:.1} s, every node reports all {} as up.", after.as_secs_f64(), self.nodes.len());
         self.narrator.observe("healed", &text, json!({"after_ms": millis(after)}))?;
 
         let statuses = wait_until("all hints are delivered", async || self.settled_statuses().await).await?;

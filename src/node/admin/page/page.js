@@ -3,7 +3,7 @@
 import { showCharts } from "./charts.js";
 import { draw, find, keyed, make, update, updateNote } from "./dom.js";
 import { bytes, duration, isMissing, latency, number, percent, plural, rate, short } from "./format.js";
-import { isUp, showTables } from "./tables.js";
+import { isProblem, isUp, showTables } from "./tables.js";
 
 const POLL_INTERVAL_MS = 2000;
 // The time without a response after which the state of the cluster is unknown. It allows for the interval, and for the 2.5 s
@@ -112,7 +112,8 @@ function verdict({ findings, members, availability: entries }) {
   if (has("no_quorum")) return ["critical", "Some namespaces have no quorum"];
   if (requests(members, "failed").isSignificant) return ["critical", "Recent requests failed"];
   if (entries.some((entry) => entry.quorum)) return ["warning", "Degraded: all keys have a quorum"];
-  if (findings.length) return [findings[0].severity, plural(findings.length, "finding")];
+  const problems = findings.filter(isProblem);
+  if (problems.length) return [problems[0].severity, plural(problems.length, "finding")];
   // Gossip may know of a failure before the findings do, because the node caches them for a few seconds.
   if (!members.every(isUp)) return ["warning", "Not all members are up"];
   if (requests(members, "rejected").isSignificant) return ["warning", "Recent requests were rejected"];

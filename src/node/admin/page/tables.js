@@ -15,15 +15,15 @@ const unknown = () => make("span", "dim", "unknown");
 // Checks whether a member is alive in gossip and has not failed to report. A node that waits to join is not asked.
 export const isUp = (member) => member.state === "alive" && member.reachable !== false;
 
+// A note does not affect the verdict.
+export const isProblem = (finding) => finding.severity !== "note";
+
+const STATE_CLASSES = { up: "good", joining: "blue", leaving: "blue", removed: "blue", down: "critical" };
+
 // Returns the severity and the description of a member's state.
-function state(member) {
-  const since = `for ${duration(member.since_ms)}`;
-  if (member.state === "failed") return ["critical", `down ${since}`];
-  if (member.state !== "alive") return ["warning", `${member.state} ${since}`];
-  if (member.reachable === false) return ["warning", "unreachable"];
-  if (member.health !== "ok") return [member.ready === false ? "critical" : "warning", `storage ${member.health}`];
-  if (member.ownership !== "active") return ["blue", member.ownership];
-  return member.ready === false ? ["critical", "not ready"] : ["good", "up"];
+function state({ status, state: liveness, ready, since_ms: since }) {
+  const severity = STATE_CLASSES[status] ?? (ready === false ? "critical" : "warning");
+  return [severity, liveness === "alive" || status === "removed" ? status : `${status} for ${duration(since)}`];
 }
 
 function certificate({ certificate_expires_s: expires }) {
@@ -148,12 +148,13 @@ function explain(id, columns) {
 
 // Checks whether the filter is a part of a member's name or zone, or the start of a word for its state.
 function matches(member, filter) {
-  const states = [state(member)[1], member.state, member.health, member.ownership, isUp(member) ? "up" : ""];
+  const states = [...member.status.split(" "), member.status, isUp(member) ? "up" : ""];
   return `${member.id} ${member.zone}`.toLowerCase().includes(filter) || states.some((text) => text.startsWith(filter));
 }
 
-function showMembers({ members, findings, site_links: siteLinks }) {
-  const findingsOf = (member) => findings.filter(({ nodes }) => nodes.includes(member.id));
+function showMembers({ members, findings, merged, site_links: siteLinks }) {
+  const problems = [...findings, ...merged].filter(isProblem);
+  const findingsOf = (member) => problems.filter(({ nodes }) => nodes.includes(member.id));
   const rank = (member) => ["critical", "warning", undefined].indexOf(findingsOf(member)[0]?.severity);
   const sorted = [...members].sort((a, b) => rank(a) - rank(b) || byName(a, b));
   const filter = find("filter").value.trim().toLowerCase();

@@ -29,6 +29,7 @@ mod renames;
 mod restores;
 mod streams;
 pub(super) mod updates;
+mod users;
 mod watches;
 
 use std::cell::{Cell, RefCell};
@@ -80,7 +81,7 @@ pub(super) struct RoundResult {
 
 /// Returns the selected applications that only check their own results.
 pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client, journal: &Journal) -> Vec<Box<dyn Application>> {
-    let applications: [(Feature, Box<dyn Application>); 23] = [
+    let applications: [(Feature, Box<dyn Application>); 24] = [
         (Feature::Bystanders, Box::new(bystanders::Bystanders::new(plan, cluster, journal))),
         (Feature::Collections, Box::new(collections::Collections::new(plan, cluster, client))),
         (Feature::Carts, Box::new(carts::Carts::new(plan, cluster, client))),
@@ -90,6 +91,7 @@ pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client, journal: &
         (Feature::Announcements, Box::new(announcements::Announcements::new(plan, cluster))),
         (Feature::Backups, Box::new(backups::Backups::new(client))),
         (Feature::Namespaces, Box::new(namespaces::Namespaces::new(client))),
+        (Feature::Users, Box::new(users::Users::new(cluster, client))),
         (Feature::Renames, Box::new(renames::Renames::new(plan, cluster))),
         (Feature::OrderedWrites, Box::new(pipelines::Pipelines::new(plan, cluster))),
         (Feature::Multiplexing, Box::new(multiplexing::Multiplexing::new(plan, cluster))),
