@@ -719,7 +719,15 @@ impl<'a> OperationDriver<'a> {
             Timer::Retry if !self.may_have_reached_node => (AttemptReason::Retry, true),
             Timer::Retry => (AttemptReason::Retry, hedge_policy.try_spend_retry(now_us)),
             Timer::Hedge if silent => (AttemptReason::Failover, hedge_policy.try_spend_retry(now_us)),
-            Timer::Hedge | Timer::Sample(_) => (AttemptReason::Hedge, hedge_policy.try_spend_hedge(self.shape, now_us)),
+            Timer::Hedge | Timer::Sample(_) => {
+                // A node that holds a request for this long has as good as failed. Other operations may have spent the
+                // hedge budget on requests that no node can complete.
+                let is_overdue =
+                    self.shape.items <= 1 && self.race.since_last_attempt(now_us) >= self.hedge_delay_max();
+                let allowed = hedge_policy.try_spend_hedge(self.shape, now_us)
+                    || is_overdue && hedge_policy.try_spend_retry(now_us);
+                (AttemptReason::Hedge, allowed)
+            }
         };
 
         match (reason, allowed) {
@@ -759,6 +767,12 @@ impl<'a> OperationDriver<'a> {
         self.try_next_node(operation, reason)
     }
 
+    /// Returns the longest hedging delay. A node can be alive and still unable to finish, so the others must get their turn
+    /// before the deadline.
+    fn hedge_delay_max(&self) -> Duration {
+        self.call.deadline.saturating_duration_since(self.called_at) / 4
+    }
+
     /// Pings the nodes that may serve the request, so that silence tells a dead node from a busy one.
     fn ping_nodes(&self) {
         for target in self.order.all().chain(self.race.attempts().map(|attempt| attempt.target.clone())) {
@@ -789,9 +803,8 @@ impl<'a> OperationDriver<'a> {
     /// postpones the timer until that delay has passed.
     fn is_slow_or_postpone(&mut self, now: Instant, now_us: u64) -> bool {
         let waited = self.race.since_last_attempt(now_us);
-        // A node can be alive and still unable to finish, so the others must get their turn before the deadline. That is
-        // safe for a conditional write too, if its attempts are numbered.
-        let delay_max = self.call.deadline.saturating_duration_since(self.called_at) / 4;
+        let delay_max = self.hedge_delay_max();
+        // A second attempt is safe for a conditional write too, if its attempts are numbered.
         let is_numbered = self.attempt_number.is_some() && self.shape.bytes <= limits::LANE_FRAME_MAX;
         let hedge_delay = self.call.calls.hedge_policy.hedge_delay(self.shape).map(|delay| delay.min(delay_max));
         let remaining = match hedge_delay.or(is_numbered.then_some(delay_max)) {

@@ -3,7 +3,7 @@
 //! There are two reasons to try a second node. If the first node is alive but slow, the request is *hedged*. That adds
 //! load, so hedging is limited to a fraction of all operations (the hedge budget). If the first node has sent nothing
 //! at all, the request *fails over*. A failover only moves load to another node and does not increase the total, so it
-//! is charged to the retry budget instead.
+//! is charged to the retry budget instead. That budget also pays for hedging a request that is close to its deadline.
 
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ pub struct Hedging {
     /// hedging delay, which is used when the node is alive but slow. The hedging delay grows with the recent latency.
     pub max: Duration,
     /// The number of hedged requests allowed per 100 operations, in addition to a small burst. Failovers from
-    /// unresponsive nodes do not count.
+    /// unresponsive nodes do not count, and a request that has used a quarter of its timeout is hedged regardless.
     pub percent: u8,
 }
 
