@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{ClientError, PutOptions, ScanOptions};
-use dynamomini::types::Namespace;
+use dynamomini::types::{Consistency, Namespace};
 use dynamomini_common::limits;
 use dynamomini_model::version::RequestId;
 use dynamomini_wire::blob::Blob;
@@ -104,8 +104,10 @@ async fn siblings_are_limited_in_count_and_size() {
     assert!(client.get("many").await.unwrap().single().is_some());
 
     let long_timeout = || PutOptions { timeout: Some(Duration::from_secs(60)), ..PutOptions::default() };
+    // Any owner may coordinate the next write, and it judges the limit by its own record.
     for _ in 0..2 {
-        client.put("heavy", vec![0; limits::VALUE_MAX], long_timeout()).await.unwrap();
+        let options = PutOptions { w: Some(Consistency::All), ..long_timeout() };
+        client.put("heavy", vec![0; limits::VALUE_MAX], options).await.unwrap();
     }
     let error = client.put("heavy", "x", long_timeout()).await.unwrap_err();
     // Match only part of the message. On a busy machine, an earlier attempt may have timed out, and the error message
