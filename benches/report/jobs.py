@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from processes import TARGET, output, wait_until
-from table import Table
+from table import Table, spread
 from throughput import HOST, RUNS, Servers, cpu_seconds, started, systems
 
 PACKAGES = ["bullmq@6.9.0", "ioredis@6"]
@@ -55,7 +55,11 @@ def measure_system(servers: Servers) -> dict[str, str]:
                 raise RuntimeError(f"no job was completed in {RUN_SECONDS} s")
             rates.append(jobs / (after.seconds - before.seconds))
             cpu_us.append((after.cpu_seconds - before.cpu_seconds) / jobs * 1e6)
-    cells = {"Jobs/s": f"{statistics.median(rates):.0f}", "Server CPU per job (µs)": f"{statistics.median(cpu_us):.0f}"}
+    cells = {
+        "Jobs/s": f"{statistics.median(rates):.0f}",
+        "Spread (%)": spread(rates),
+        "Server CPU per job (µs)": f"{statistics.median(cpu_us):.0f}",
+    }
     print(cells, file=sys.stderr)
     return cells
 

@@ -1,7 +1,7 @@
 """Runs the benchmarks on a release build, and writes their figures to the pages in `DOCUMENTS`.
 
 It needs root, Redis, iproute2, nftables, strace, Node.js with npm, and an idle machine. The two rehearsals take half
-an hour, and the other sections about 25 minutes. Results are kept in target/benchmarks for each commit of the program, so
+an hour, and the other sections about 30 minutes. Results are kept in target/benchmarks for each commit of the program, so
 an interrupted run resumes. The documents never mix commits: a section without a result is shown as not measured.
 """
 
@@ -28,9 +28,10 @@ import rehearsal
 import throughput
 from plots import PLOTS
 from processes import TARGET, output
-from table import Table, row_with, to_markdown
+from table import Table, number, rounded, row_with, to_markdown
 
 DOCUMENTS = [Path("docs/reference/benchmarks.md"), Path("benches/README.md"), Path("README.md")]
+IMAGES = Path("docs/images")
 # The files from which the program is built.
 SOURCES = ["src", "build.rs", "Cargo.toml", "Cargo.lock"]
 BLOCK = re.compile(r"(<!-- benchmark: ([a-z-]+) -->\n).*?(<!-- end of benchmark -->)", re.DOTALL)
@@ -45,6 +46,7 @@ SECTIONS: dict[str, Callable[[Path], Table]] = {
     "nodes": throughput.cluster_sizes,
     "failures": failures.measure,
     "loss": network.loss,
+    "bursts": network.bursts,
     "links": network.links,
     "footprint": footprint.measure,
     "disk-writes": disk_writes.measure,
@@ -61,6 +63,15 @@ def describe_run(program: Path, commit: str) -> str:
     redis = output("redis-server", "--version").split("v=")[1].split()[0]
     machine = f"{os.cpu_count()} cores ({model[1] if model else platform.machine()}), {memory:.0f} GiB of memory and {file_system}"
     return f"- **Program:** {output(program, '--version').strip()} at commit `{commit}`, compared with Redis {redis}.\n- **Machine:** {machine}."
+
+
+def describe_noise(requests: Table) -> str:
+    """Compares two rates that would be equal without noise. The table must not be rounded."""
+    lower, higher = sorted(
+        number(row_with(requests, {"System": system, "Operation": "`GET`"})["Operations/s"])
+        for system in ["Redis, synced", "Redis, in memory"]
+    )
+    return f"Reads do not sync, so the {higher / lower - 1:.0%} between the read rates of Redis with and without syncing is noise."
 
 
 def headline(tables: dict[str, Table]) -> str:
@@ -84,24 +95,34 @@ def headline(tables: dict[str, Table]) -> str:
     return f"{to_markdown(table)}\n\nWhen a node was killed, clients waited up to {ours} s. With Redis Sentinel, they waited up to {theirs} s."
 
 
-def publish(run: str, tables: dict[str, Table]) -> None:
+def publish(run: str, results: dict[str, Table]) -> None:
+    tables = {name: rounded(table) for name, table in results.items()}
     blocks = {name: to_markdown(table) for name, table in tables.items()} | {"run": run}
+    for name in {"loss", "bursts"} & tables.keys():
+        blocks[name] = to_markdown(network.by_loss(tables[name]))
     engines = [engine for engine in rehearsal.ENGINES if f"rehearsal-{engine}" in tables]
     if engines:
         columns = {engine: tables[f"rehearsal-{engine}"][0] for engine in engines}
         blocks["rehearsal"] = to_markdown(rehearsal.side_by_side(columns))
-    if {"requests", "failures"} <= tables.keys():
-        blocks["headline"] = headline(tables)
+    if "requests" in tables:
+        noise = describe_noise(results["requests"])
+        blocks["requests"] += f"\n\n{noise}"
+        if "failures" in tables:
+            blocks["headline"] = f"{headline(tables)}\n{noise}"
     for name in PLOTS.keys() & tables.keys():
-        image = f"images/benchmark-{name}.svg"
-        PLOTS[name](tables[name]).savefig(f"docs/{image}", metadata={"Date": None, "Creator": None})
-        blocks[name] = f"![A plot of the following table](../{image})\n\n{blocks[name]}"
+        image = f"benchmark-{name}.svg"
+        plot = PLOTS[name](tables[name])
+        plot.figure.savefig(IMAGES / image, metadata={"Date": None, "Creator": None})
+        blocks[f"{name}-plot"] = f"![{plot.description}]({IMAGES / image})"
+        blocks[name] = f"{blocks[f'{name}-plot']}\n\n{blocks[name]}"
 
-    def fill(block: re.Match[str]) -> str:
-        return f"{block[1]}\n{blocks.get(block[2], 'Not measured at this commit.')}\n\n{block[3]}"
+    def fill(document: Path, block: re.Match[str]) -> str:
+        text = blocks.get(block[2], "Not measured at this commit.")
+        text = text.replace(f"]({IMAGES}/", f"]({os.path.relpath(IMAGES, document.parent)}/")
+        return f"{block[1]}\n{text}\n\n{block[3]}"
 
     for document in DOCUMENTS:
-        document.write_text(BLOCK.sub(fill, document.read_text()))
+        document.write_text(BLOCK.sub(partial(fill, document), document.read_text()))
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -142,7 +163,7 @@ def main() -> None:
         tools.append("strace")
     if options.program:
         tools.append(str(program))
-        if {"loss", "links"} & set(options.sections):
+        if {"loss", "bursts", "links"} & set(options.sections):
             tools.append(str(network.lab_program(program)))
     if missing := [tool for tool in tools if not shutil.which(tool)]:
         sys.exit(f"error: failed to find {', '.join(missing)}")

@@ -10,6 +10,8 @@ from table import Table, from_tsv, number
 LOSS_PERCENTS = "0,1,5,10,20,30"
 LINK_PROFILES = "wan,wifi-bad,satellite-geo"
 SECONDS = 10
+# The mean length of a burst of losses.
+BURST_MS = 20
 
 
 def lab_program(program: Path) -> Path:
@@ -26,7 +28,7 @@ def run_lab(program: Path, result: str, *arguments: str) -> Table:
     return table
 
 
-def loss(program: Path) -> Table:
+def loss(program: Path, *link_options: str) -> Table:
     operations = {"put": "DynamoMini put", "get": "DynamoMini get", "redis": "Redis SET and WAIT 1"}
     table = [
         {
@@ -36,9 +38,25 @@ def loss(program: Path) -> Table:
             "p99": row["p99_rtt"],
             "Errors": str(int(row["errors"]) + int(row["not_begun"])),
         }
-        for row in run_lab(program, "sweep.tsv", "sweep", "--losses", LOSS_PERCENTS, "--storage", "memory")
+        for row in run_lab(
+            program, "sweep.tsv", "sweep", "--losses", LOSS_PERCENTS, "--storage", "memory", *link_options
+        )
     ]
     return sorted(table, key=lambda row: number(row["Loss (%)"]))
+
+
+def bursts(program: Path) -> Table:
+    return loss(program, "--burst", str(BURST_MS))
+
+
+def by_loss(table: Table) -> Table:
+    """Rearranges the result of `loss` into one row for each loss rate."""
+    result = []
+    for percent in dict.fromkeys(row["Loss (%)"] for row in table):
+        rows = [row for row in table if row["Loss (%)"] == percent]
+        latencies = {f"{row['Operation']}: p50, p99": f"{row['p50']}, {row['p99']}" for row in rows}
+        result.append({"Loss (%)": percent} | latencies | {"Errors": str(sum(int(row["Errors"]) for row in rows))})
+    return result
 
 
 def links(program: Path) -> Table:

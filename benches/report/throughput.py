@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 
 from processes import SHARDED, dev_cluster, has_replicas, output, query, redis_server, wait_until
-from table import Table
+from table import Table, spread
 
 KEYS = 50_000
 VALUE_BYTES = 1_024
@@ -152,6 +152,7 @@ def median_cells(runs: list[Figures]) -> dict[str, str]:
     median = Figures(*(statistics.median(values) for values in zip(*map(astuple, runs), strict=True)))
     cells = {
         "Operations/s": f"{median.per_second:.0f}",
+        "Spread (%)": spread([run.per_second for run in runs]),
         "p50 (ms)": f"{median.p50_ms:.2f}",
         "p99 (ms)": f"{median.p99_ms:.2f}",
         "Server CPU (µs)": f"{median.cpu_us:.0f}",
