@@ -116,6 +116,11 @@ pub mod cluster {
     pub use dynamomini_wire::tasks::{Task, TaskKind, TaskOrder, TaskState, TasksReport};
 }
 
+/// Compiles the README's example as a doctest.
+#[cfg(all(doctest, feature = "json"))]
+#[doc = include_str!("../README.md")]
+struct Readme;
+
 /// Compiles the examples in the client manual as doctests.
 #[cfg(all(doctest, feature = "json", feature = "testkit"))]
 #[doc = include_str!("../docs/applications/rust.md")]
