@@ -22,6 +22,8 @@
 //!
 //! A script may need longer than the request timeout, so its transaction has an *overtime* of twice the scripts' time
 //! limit. It must start by the usual deadline, but may finish or run again within the overtime.
+//!
+//! Commands that read or write more than 256 KiB take turns, and the small commands of other clients overtake them.
 
 mod backup;
 mod batch;

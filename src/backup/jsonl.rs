@@ -1,5 +1,8 @@
 //! The JSON lines format, with one key per line. `export` and `scan --json` write it, and `import` and `--batch` read
 //! it.
+//!
+//! A collection above the limits of one value takes several lines. The first has the first members as its value, and
+//! the number of lines in `parts`. Each further line has more members in `part_base64`.
 
 use std::fmt;
 use std::time::Duration;

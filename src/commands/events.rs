@@ -3,6 +3,8 @@
 //! By default, a write has an event with the name of its command and the class of its value. The row of a command may
 //! give another name, or one of the functions here. Stream commands report their own events, because one write of a stream can
 //! have several or none.
+//!
+//! With the classes `x` or `n`, a write must first read its key. A read that causes `keymiss` costs as much as a write.
 
 use bytes::Bytes;
 use dynamomini_collections::ValueKind;

@@ -2,6 +2,10 @@
 //!
 //! Only the node that coordinates a write checks it. Replication and repair ignore quotas, so replicas never differ
 //! because of one.
+//!
+//! A cache rejects a write instead of evicting if the value alone would exceed the quota, if a volatile policy finds
+//! too few keys with a TTL, if evictions have failed for five seconds, or if the key is new and one of its owners is
+//! close to its memory limit.
 
 use std::sync::Arc;
 use std::time::Duration;

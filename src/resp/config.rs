@@ -1,5 +1,7 @@
 //! The `CONFIG` command. `CONFIG GET` reports the node's equivalents of Redis's settings. `CONFIG SET` can change only
 //! the settings of the slow log, and the keyspace events and the time limit of scripts of the cluster.
+//!
+//! Changing `notify-keyspace-events` needs the grant `*:*`, but any user may repeat the current value.
 
 use bytes::Bytes;
 use dynamomini_commands::args::{Args, glob_matches, integer, is};

@@ -1,5 +1,7 @@
 //! The listener's part of `EVAL`, its variants and `SCRIPT`: checking grants, maintaining the script cache, and
 //! choosing where a script runs. A script runs on an owner of the key that it uses.
+//!
+//! `SCRIPT LOAD` and `SCRIPT FLUSH` apply to all reachable nodes, but `SCRIPT EXISTS` reports only the receiving node.
 
 use std::borrow::Cow;
 

@@ -1,6 +1,10 @@
 //! The commands that monitoring tools send: `INFO`, `SLOWLOG`, `LATENCY` and `ROLE`.
 //!
 //! `INFO` reports those fields of Redis's `INFO` that are meaningful for a DynamoMini node.
+//!
+//! `expired_keys` omits values below 64 bytes.
+//!
+//! `maxmemory` is the node's memory limit. In `cluster` mode, the section `keyspace` covers only the node's share.
 
 use std::fmt::Display;
 use std::sync::atomic::Ordering;

@@ -3,6 +3,9 @@
 //!
 //! As in Redis, all databases share the channels. When grants are checked, a channel name is treated as a key in
 //! database 0. The channels of keyspace events need the grants for the key of each message instead.
+//!
+//! `PUBLISH` and `PUBSUB` count the subscribers of all nodes that respond within 1 s. In `cluster` mode, `PUBSUB`
+//! covers only one node.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,6 @@
 //! Applies the node's rate limits to each command as a whole, so that a command is never rejected halfway through.
+//!
+//! Large reads that start at once can together exceed a limit on bytes, which only a limit on requests prevents.
 
 use bytes::Bytes;
 use dynamomini_commands::reply::CommandError;

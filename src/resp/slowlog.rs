@@ -1,6 +1,8 @@
 //! The log of a listener's most recent slow commands, for `SLOWLOG`.
 //!
 //! A command's duration is the time from its start to its reply, which includes the round trips to other nodes.
+//!
+//! `CONFIG SET` changes `slowlog-log-slower-than` and `slowlog-max-len` (at most 1,024) until the node restarts.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;

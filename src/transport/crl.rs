@@ -3,6 +3,8 @@
 //! A list is parsed and its signature verified once, when it is loaded. If no list is loaded for a certificate's
 //! issuer, the certificate counts as not revoked. A list stays in force after its `nextUpdate` time, so that an outage
 //! of the CA does not stop the cluster.
+//!
+//! Delta CRLs, indirect CRLs and unknown critical extensions are rejected.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;

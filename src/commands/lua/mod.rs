@@ -12,6 +12,8 @@
 //!   effect.
 //! - `redis.call` takes up to about 7,900 arguments.
 //! - `cjson` options and `math.randomseed` last until the end of the script.
+//! - `TIME` returns the same value throughout a script. Scripts on one key can run on nodes with different clocks.
+//! - `redis.log` may repeat a message, because a script may run more than once.
 
 mod bit;
 mod budget;

@@ -1,4 +1,7 @@
 //! `SORT` and `SORT_RO`.
+//!
+//! Unlike in Redis, `ALPHA` compares bytes, numbers must be decimal, and a set is sorted even with `BY nosort`. The
+//! result has at most 1,000,000 values.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;

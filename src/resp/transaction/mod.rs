@@ -4,6 +4,8 @@
 //! commands by key. The commands for one key are called a unit. [`commit`] sends each unit to an owner of its key, and
 //! the owner runs the unit as one atomic update. [`watch`] makes that update conditional on the key being unchanged. In an atomic
 //! namespace, all commands form one unit, whatever their keys.
+//!
+//! `SELECT`, `CLIENT SETNAME` and `CONSISTENCY` apply to the commands after them, and are undone if `EXEC` fails.
 
 mod commit;
 mod plan;

@@ -1,5 +1,8 @@
 //! The `WATCH` command. It reads the key linearizably and remembers the causal context. The next `EXEC` uses that
 //! context to check that the key is unchanged. In an atomic namespace, it remembers the versions of any number of keys.
+//!
+//! If `WATCH` fails, the next `EXEC` fails too, unless the client first sends `UNWATCH` or a `WATCH` that succeeds. The
+//! watch of a missing key can end in a false conflict, for example after two minutes.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

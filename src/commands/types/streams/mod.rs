@@ -1,4 +1,6 @@
 //! The commands on streams, which exist only in atomic namespaces. This file has the parts that they share.
+//!
+//! `stream-node-max-entries` has no effect. Consumers can drain a namespace that has reached its quota.
 
 pub(crate) mod claims;
 pub(crate) mod entries;
