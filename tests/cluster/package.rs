@@ -1,5 +1,6 @@
 //! Builds the Debian package and checks its contents.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
@@ -45,7 +46,36 @@ async fn debian_package_is_complete() {
     let mut extract = Command::new("dpkg-deb");
     extract.arg("--extract").arg(dir.path().join("debian/dynamomini.deb")).arg(dir.path().join("root"));
     assert!(output(extract).await.status.success());
-    check_notices(&std::fs::read_to_string(dir.path().join("root/usr/share/doc/dynamomini/copyright")).unwrap());
+    let doc = dir.path().join("root/usr/share/doc/dynamomini");
+    check_notices(&std::fs::read_to_string(doc.join("copyright")).unwrap());
+    check_links(&doc);
+}
+
+/// Follows the relative links from the README, and checks that the package has their targets.
+fn check_links(doc: &Path) {
+    let doc = doc.canonicalize().unwrap();
+    // The pages for contributors link to the source code, which the package does not have.
+    let contributor_pages = ["ARCHITECTURE.md", "docs/design", "docs/development.md"].map(|path| doc.join(path));
+    let mut pending = vec![doc.join("README.md")];
+    let mut visited = BTreeSet::new();
+    while let Some(page) = pending.pop() {
+        if contributor_pages.iter().any(|path| page.starts_with(path)) || !visited.insert(page.clone()) {
+            continue;
+        }
+        let text = std::fs::read_to_string(&page).unwrap();
+        for rest in text.split("](").skip(1) {
+            let link = rest.split([')', '#']).next().unwrap();
+            if link.is_empty() || link.contains("://") {
+                continue;
+            }
+            let target = page.parent().unwrap().join(link);
+            assert!(target.exists(), "{} links to {link}, which is not in the package", page.display());
+            if target.extension().is_some_and(|extension| extension == "md") {
+                pending.push(target.canonicalize().unwrap());
+            }
+        }
+    }
+    assert!(visited.contains(&doc.join("docs/operations/recovery.md")), "{visited:?}");
 }
 
 /// Checks that the copyright file has a notice for each direct dependency, and for the C code that dependencies bundle.
