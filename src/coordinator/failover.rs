@@ -3,8 +3,8 @@
 //!
 //! A slow response does not show whether the owner is busy or gone, and repeating the request at a busy owner would
 //! only add load. A request that can be repeated therefore probes its owner while it waits. It moves on when a probe
-//! stays unanswered, or when the owner has used half of the remaining time. A large transfer can delay the probes on a
-//! slow link, so the progress of the connection counts as an answer too.
+//! stays unanswered, or when the owner has used half of the remaining time and the other half suffices. A large
+//! transfer can delay the probes on a slow link, so the progress of the connection counts as an answer too.
 
 use std::time::Duration;
 
@@ -19,6 +19,9 @@ use tokio::time::Instant;
 
 /// The time between probes, in addition to two round trips. An owner that stops is left within two intervals.
 const PROBE_INTERVAL: Duration = Duration::from_millis(60);
+/// The round trips that another owner needs to take over a request: one to reach it, two for its round, and the rest to
+/// wait for the rounds of the previous owner, with which it then competes.
+const TAKEOVER_ROUND_TRIPS: u32 = 8;
 
 /// The attempts of one request, which go to its owners in turn.
 #[derive(Debug)]
@@ -172,6 +175,14 @@ pub(crate) fn is_indispensable(base: &NodeHandles, node: NodeId, owners: &[NodeI
     let works = |other: NodeId| base.serves(other, ReadScope::Any) && !base.peer(other).seems_stopped();
     let others = owners.iter().filter(|other| **other != node && works(**other)).count();
     base.serves(node, ReadScope::Any) && others + 1 == usize::from(majority)
+}
+
+/// Checks whether the remaining time is too short for any owner to take a request over from `node`. A further attempt would
+/// then only supersede one that may still succeed, and abort the rounds of other requests.
+pub(crate) fn is_too_late_to_move(base: &NodeHandles, node: NodeId, attempts: &Attempts, now: Instant) -> bool {
+    let others = attempts.owners().iter().filter(|other| **other != node && **other != base.id);
+    let nearest = others.filter_map(|other| base.peer(*other).rtt()).min();
+    nearest.is_some_and(|rtt| attempts.deadline < now + TAKEOVER_ROUND_TRIPS * rtt)
 }
 
 /// Makes later requests prefer other owners, and returns the error of the abandoned attempt.

@@ -164,6 +164,7 @@ impl Forwarding {
         };
         let is_best = self.has_script && !has_nearer_owner()
             || step.shared.peer(node).is_reply_arriving(watchdog.started)
+            || failover::is_too_late_to_move(step.shared, node, &self.attempts, step.now)
             || failover::is_indispensable(step.shared, node, self.attempts.owners(), self.needed.size());
         if is_best && watchdog.lift_expired_limit(step.now) {
             set_timer(watchdog, step);
