@@ -720,12 +720,9 @@ impl<'a> OperationDriver<'a> {
             Timer::Retry => (AttemptReason::Retry, hedge_policy.try_spend_retry(now_us)),
             Timer::Hedge if silent => (AttemptReason::Failover, hedge_policy.try_spend_retry(now_us)),
             Timer::Hedge | Timer::Sample(_) => {
-                // A node that holds a request for this long has as good as failed. Other operations may have spent the
-                // hedge budget on requests that no node can complete.
-                let is_overdue =
-                    self.shape.items <= 1 && self.race.since_last_attempt(now_us) >= self.hedge_delay_max();
+                let is_overdue = self.race.since_last_attempt(now_us) >= self.hedge_delay_max();
                 let allowed = hedge_policy.try_spend_hedge(self.shape, now_us)
-                    || is_overdue && hedge_policy.try_spend_retry(now_us);
+                    || is_overdue && hedge_policy.try_spend_reserve(self.shape, now_us);
                 (AttemptReason::Hedge, allowed)
             }
         };

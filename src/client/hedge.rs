@@ -3,7 +3,7 @@
 //! There are two reasons to try a second node. If the first node is alive but slow, the request is *hedged*. That adds
 //! load, so hedging is limited to a fraction of all operations (the hedge budget). If the first node has sent nothing
 //! at all, the request *fails over*. A failover only moves load to another node and does not increase the total, so it
-//! is charged to the retry budget instead. That budget also pays for hedging a request that is close to its deadline.
+//! is charged to the retry budget instead.
 
 use std::time::Duration;
 
@@ -28,6 +28,8 @@ const LARGE_BYTE_NS: u64 = 1_000;
 const EXCLUSIVE_FACTOR: u32 = 4;
 /// The burst size of the hedge budget.
 const HEDGE_BURST: u64 = 50;
+/// The size of the hedge budget as a multiple of its reserve.
+const RESERVE_DIVISOR: u64 = 10;
 /// The budget for retries and failovers. It allows one retry per ten operations, plus 50 retries per second, with a
 /// burst of 2,000. The two rates are given in thousandths of a retry.
 const RETRIES: BudgetConfig = BudgetConfig { per_operation: 100, per_second: 50_000, burst: 2_000 };
@@ -42,7 +44,8 @@ pub struct Hedging {
     /// hedging delay, which is used when the node is alive but slow. The hedging delay grows with the recent latency.
     pub max: Duration,
     /// The number of hedged requests allowed per 100 operations, in addition to a small burst. Failovers from
-    /// unresponsive nodes do not count, and a request that has used a quarter of its timeout is hedged regardless.
+    /// unresponsive nodes do not count. A further tenth of this number is reserved for requests that have used a quarter
+    /// of their timeout.
     pub percent: u8,
 }
 
@@ -67,6 +70,11 @@ impl RequestShape {
     pub(crate) fn is_write_batch(self) -> bool {
         self.kind == OperationKind::Write && self.items > 1
     }
+
+    /// Returns the cost of a hedge.
+    fn tokens(self) -> u64 {
+        u64::try_from(self.items.max(1)).unwrap_or(u64::MAX)
+    }
 }
 
 /// The latency estimates and the hedge and retry budgets of one client.
@@ -76,6 +84,9 @@ pub(crate) struct HedgePolicy {
     reads: RecentLatency,
     writes: RecentLatency,
     hedges: Budget,
+    /// The hedges for overdue requests. Without them, requests that no node can complete could use up the budget, and leave
+    /// the others waiting at a node that is cut off from its peers.
+    reserve: Budget,
     retries: Budget,
 }
 
@@ -83,11 +94,15 @@ impl HedgePolicy {
     pub(crate) fn new(hedging: Option<Hedging>) -> Self {
         let percent = hedging.as_ref().map_or(0, |hedging| u64::from(hedging.percent));
         let burst = if percent > 0 { HEDGE_BURST } else { 0 };
+        let budget = |divisor: u64| {
+            Budget::new(BudgetConfig { per_operation: percent * 10 / divisor, per_second: 0, burst: burst / divisor })
+        };
         Self {
             hedging,
             reads: RecentLatency::new(PERCENTILE),
             writes: RecentLatency::new(PERCENTILE),
-            hedges: Budget::new(BudgetConfig { per_operation: percent * 10, per_second: 0, burst }),
+            hedges: budget(1),
+            reserve: budget(RESERVE_DIVISOR),
             retries: Budget::new(RETRIES),
         }
     }
@@ -95,6 +110,7 @@ impl HedgePolicy {
     /// Credits the budgets for a new operation.
     pub(crate) fn on_operation(&self) {
         self.hedges.earn();
+        self.reserve.earn();
         self.retries.earn();
     }
 
@@ -148,7 +164,12 @@ impl HedgePolicy {
 
     /// Tries to take one token per item from the hedge budget.
     pub(crate) fn try_spend_hedge(&self, shape: RequestShape, now_us: u64) -> bool {
-        self.hedges.try_spend(u64::try_from(shape.items.max(1)).unwrap_or(u64::MAX), now_us / 1_000)
+        self.hedges.try_spend(shape.tokens(), now_us / 1_000)
+    }
+
+    /// Like [`Self::try_spend_hedge`], but takes the tokens from the reserve for overdue requests.
+    pub(crate) fn try_spend_reserve(&self, shape: RequestShape, now_us: u64) -> bool {
+        self.reserve.try_spend(shape.tokens(), now_us / 1_000)
     }
 
     /// Puts a token back into the retry budget after a retry succeeded, so that only failed retries use up the budget.
@@ -208,8 +229,9 @@ mod tests {
         assert!((1_000..=1_000 + HEDGE_BURST).contains(&allowed), "{allowed}");
         assert!(!policy.try_spend_hedge(RequestShape { items: 1_000, ..ONE }, 1_000_000));
         assert!(policy.try_spend_retry(0));
+        assert_eq!((0..100).filter(|_| policy.try_spend_reserve(ONE, 0)).count() as u64, HEDGE_BURST / RESERVE_DIVISOR);
         let disabled = HedgePolicy::new(None);
         (0..1_000).for_each(|_| disabled.on_operation());
-        assert!(!disabled.try_spend_hedge(ONE, 0));
+        assert!(!disabled.try_spend_hedge(ONE, 0) && !disabled.try_spend_reserve(ONE, 0));
     }
 }
