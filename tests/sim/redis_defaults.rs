@@ -55,6 +55,20 @@ fn every_database_of_a_new_cluster_is_atomic() {
     });
 }
 
+#[test]
+fn every_node_reports_the_keys_of_an_atomic_database() {
+    with_cluster(Setup { nodes: 5, ..founded_with(RedisMapping::Separate) }, async |cluster| {
+        expect(&mut cluster.listeners.connection(1), &[("MSET a 1 b 1 c 1", "OK"), ("DBSIZE", "3")]).await;
+        for node in 1..=5 {
+            let reports_keys = async || {
+                let info = cluster.listeners.connection(node).call("INFO keyspace").await;
+                info.to_string().contains("db0:keys=3,")
+            };
+            eventually("the node reports the keys", reports_keys).await;
+        }
+    });
+}
+
 /// The node that joins, and the founder that has lost its disk, would both found a cluster with the other mapping.
 fn check_mapping_is_kept(founded: RedisMapping, proposed: RedisMapping) {
     with_cluster(founded_with(founded), async move |mut cluster| {

@@ -1,7 +1,6 @@
 //! The usage of namespaces and of the process.
 
 use dynamomini_model::types::{Namespace, NamespaceUsage};
-use dynamomini_replica::storage_error;
 use dynamomini_wire::error::ServeError;
 use dynamomini_wire::status::ProcessUsage;
 use futures_util::future::BoxFuture;
@@ -53,16 +52,12 @@ impl LocalClient {
         self.core().meters.siblings_left_out.increment();
     }
 
-    /// Estimates the live keys of a namespace from this node's replica. Returns `None` if the node holds no part of the
-    /// namespace.
+    /// Estimates the live keys of a namespace. Returns `None` if the namespace is unknown or no partition was counted.
     ///
     /// # Errors
-    /// Fails if the store cannot be read.
+    /// Fails if the store cannot be read, or if this node holds no part of the namespace and its owners do not respond.
     pub fn count_keys<'a>(&'a self, namespace: &'a Namespace) -> BoxFuture<'a, Result<Option<KeyCount>, ServeError>> {
-        Box::pin(async move {
-            let estimate = key_count::estimate(self.core(), namespace).await;
-            estimate.map_err(|error| storage_error(&error))
-        })
+        Box::pin(key_count::estimate(self.core(), namespace))
     }
 
     /// Measures the resources that the process uses. The cost grows with the number of open files.
