@@ -98,7 +98,13 @@ impl Target {
     ) -> anyhow::Result<()> {
         let Self { name, connect } = self;
         run_with_consensus_timeout(context, connect, async |client| {
+            let is_retirement = matches!(change, UserChange::RetirePassword { .. });
             let outcome = client.change_catalog(CatalogChange::User(change)).await?;
+            // After a rotation that has failed, the only password is the one that was to be retired.
+            ensure!(
+                outcome.changed || !is_retirement,
+                "user {name} has only one password, which still works; to replace it, run `dynamomini user rotate {name}`"
+            );
             let message = format!("user {name} {state}{}", lagging_text(&outcome));
             let object =
                 json!({"name": name, "changed": outcome.changed, "password": generated, "lagging": outcome.lagging});

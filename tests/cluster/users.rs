@@ -58,6 +58,8 @@ async fn commands_manage_a_user() {
     assert_eq!(cli_json(&cluster, "user list").await, listed);
     assert!(log_in(&cluster, "app", &first).await.is_some());
     cli(&cluster, "user retire app").await;
+    let repeated = try_cli(&cluster, "user retire app", None).await;
+    assert!(!repeated.status.success() && stderr(&repeated).contains("which still works"), "{}", stderr(&repeated));
     assert!(log_in(&cluster, "app", &first).await.is_none());
     assert_eq!(log_in(&cluster, "app", second).await.unwrap().call("SET k v").await, Reply::ok());
 
