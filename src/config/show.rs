@@ -8,11 +8,16 @@ use crate::merge::{MergedSettings, SourcedValue};
 use crate::redis::mask_url;
 use crate::settings::{DefaultValue, Kind, Setting, SettingsTable};
 
+/// Checks whether a setting holds a password, or the hash of one.
+fn is_secret(setting: &Setting) -> bool {
+    matches!(setting.kind, Kind::Secret) || setting.key.ends_with("password")
+}
+
 /// Formats a value for display, masking secrets.
 fn display_value(merged: &MergedSettings, key: &str, sourced: &SourcedValue) -> String {
     match merged.settings_table.find(key) {
         Some(Setting { kind: Kind::Secret, key, .. }) if key.ends_with(".url") => mask_url(&sourced.value.to_string()),
-        Some(Setting { kind: Kind::Secret, .. }) => "***".to_owned(),
+        Some(setting) if is_secret(setting) => "***".to_owned(),
         _ => sourced.value.to_string(),
     }
 }
@@ -56,7 +61,7 @@ pub fn text(merged: &MergedSettings) -> String {
 pub fn json(merged: &MergedSettings) -> serde_json::Value {
     let settings = ordered_keys(merged).into_iter().map(|(key, sourced)| match sourced {
         Some(sourced) => {
-            let secret = matches!(merged.settings_table.find(&key), Some(Setting { kind: Kind::Secret, .. }));
+            let secret = merged.settings_table.find(&key).is_some_and(is_secret);
             let value = if secret { display_value(merged, &key, sourced).into() } else { sourced.value.to_json() };
             json!({"key": key, "value": value, "source": sourced.source.to_string()})
         }
