@@ -32,8 +32,8 @@ The command first waits for up to two minutes until fallback nodes have handed t
 node may be down.
 
 If DIR already contains a backup of this cluster, only the changes since that backup are saved. If the earlier backups \
-are corrupt, a full backup is created instead. An interrupted backup resumes when you repeat the command. Requires an \
-administrator certificate.
+are corrupt, a full backup is created instead. An interrupted backup resumes when you repeat the command, or starts \
+again if it has stopped within an atomic namespace. Requires an administrator certificate.
 
 The cluster records each backup of all namespaces. For regular backups, enable dynamomini-backup.timer of the Debian \
 package, or run this command with --keep and --overdue-after from any scheduler.
