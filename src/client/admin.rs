@@ -1,5 +1,7 @@
 //! Administrative requests: node status and cluster management.
 
+use std::time::Duration;
+
 use dynamomini_model::capacity::NodeCapacity;
 use dynamomini_model::types::NodeName;
 use dynamomini_placement::layout::{Change, Layout};
@@ -20,6 +22,9 @@ use crate::order::{NodeOrder, Targets};
 use crate::{Client, ClientError};
 
 /// Administration.
+/// The time for which the request for a report is repeated after its connection was lost.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
 impl Client {
     /// Returns the status of a node.
     ///
@@ -41,13 +46,27 @@ impl Client {
         let deadline = self.deadline(None);
         let target = self.routes().table().and_then(|table| table.target_by_name(node).cloned());
         // The protocol version is known only once the node is connected. If that fails, the request reports the cause.
+        let mut connected = None;
         if let Some(target) = target
             && let Ok(connection) = target.link.connection(deadline).await
-            && v5::is_needed(connection.peer().protocol())
         {
-            return Box::pin(self.report_v5(node, scope)).await;
+            if v5::is_needed(connection.peer().protocol()) {
+                return Box::pin(self.report_v5(node, scope)).await;
+            }
+            connected = Some(target);
         }
-        match self.request_node_until(node, Request::Examine(ExamineRequest::Report(scope)), deadline).await? {
+
+        let request = Request::Examine(ExamineRequest::Report(scope));
+        let mut reply = self.request_node_until(node, request.clone(), deadline).await;
+        // A connection is given up if the last packet of its handshake is lost, which says nothing about the node.
+        if let Some(target) = connected
+            && matches!(&reply, Err(ClientError::Unreachable(unreachable)) if !unreachable.timed_out)
+        {
+            target.link.retry_now();
+            let call = self.call(deadline.min(Instant::now() + RECONNECT_TIMEOUT));
+            reply = call.send(NodeOrder::new(self.routes(), Targets::One(node), Strategy::Cheapest), request).await;
+        }
+        match reply? {
             Reply::Examined(ExamineReply::Report(report)) => Ok(*report.0),
             _ => Err(unexpected()),
         }
