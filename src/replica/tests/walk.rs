@@ -64,7 +64,7 @@ async fn paced_walk_sleeps_once_per_page_under_load() {
     let replica = replica(&disk, &env);
     let pace = Pace::new(Duration::from_millis(50));
     tokio::time::advance(Duration::from_secs(1)).await;
-    replica.meters.requests(RequestKind::Put).record(Duration::from_millis(1));
+    (0..1_000).for_each(|_| replica.meters.requests(RequestKind::Put).record(Duration::from_millis(1)));
     pace.adjust(&replica.meters);
 
     let mut walk = replica.walk(partition(), (2, limits::SYNC_BYTES)).paced(&pace, &replica.meters);
