@@ -69,7 +69,7 @@ pub fn sync_pair(
             sleep(backoff).await;
         }
         match result {
-            Err(SyncError::Records(..)) if matches!(purpose, Purpose::Refill | Purpose::Prefill) => Ok(()),
+            Err(SyncError::Records(..)) if purpose.is_refill() => Ok(()),
             result => result,
         }
     })
@@ -111,7 +111,7 @@ pub(crate) async fn sync_pairs(
         let exchange = async move { sync_pair(repairer, purpose, pair).await.ok().map(|()| pair) };
         select(pair, has_verdict(pair, RootVerdict::Differs)).then_some(exchange)
     });
-    let concurrency = if matches!(purpose, Purpose::Refill | Purpose::Prefill) {
+    let concurrency = if purpose.is_refill() {
         let fitting = repairer.replica.headroom.spare() / REFILL_EXCHANGE_BYTES;
         fitting.clamp(limits::CONCURRENT_COPIES_MAX, REFILL_CONCURRENCY)
     } else {

@@ -89,8 +89,8 @@ pub(crate) struct Exchange<'a> {
 pub enum Purpose {
     /// Each side receives the records that it lacks.
     Repair,
-    /// Like `Repair`, but after this node has lost data or promises. The exchange succeeds once it has covered the
-    /// whole tree. Records that fail to merge are left to later comparisons.
+    /// Like `Repair`, but after this node has lost data or promises. It must store every record that it can ever store,
+    /// because quorums will rely on it. Invalid records, and those that the peer rejects, are left to later comparisons.
     Refill,
     /// Like `Refill`, but only this node receives records. The tree need not have been checked for deleted keys.
     Prefill,
@@ -98,6 +98,12 @@ pub enum Purpose {
     Copy,
     /// Only the peer receives the records that it lacks.
     HandOver,
+}
+
+impl Purpose {
+    pub(super) fn is_refill(self) -> bool {
+        matches!(self, Self::Refill | Self::Prefill)
+    }
 }
 
 /// Returns the priority of an exchange with `peer`. It is urgent while a replica is missing: when either node is
@@ -205,7 +211,11 @@ impl Exchange<'_> {
 
         self.repairer.sync.record_exchange(self.peer, tree, failed.count > 0);
         coverage::reached_if(failed.count > 0, Branch::ExchangeRejectedRecords);
-        if failed.count > 0 { Err(SyncError::Records(failed.count, failed.first)) } else { Ok(transferred) }
+        match failed.local {
+            Some(error) if self.purpose.is_refill() => Err(SyncError::Local(error.to_string())),
+            _ if failed.count > 0 => Err(SyncError::Records(failed.count, failed.first)),
+            _ => Ok(transferred),
+        }
     }
 
     /// Checks whether the exchange would send the records again that a full store has recently rejected.
@@ -214,8 +224,7 @@ impl Exchange<'_> {
         let is_receiver_full = match self.purpose {
             Purpose::Repair | Purpose::Copy => is_peer_full || self.repairer.replica.is_full(),
             Purpose::HandOver => is_peer_full,
-            // These succeed in spite of rejections, so they are not repeated.
-            Purpose::Refill | Purpose::Prefill => false,
+            Purpose::Refill | Purpose::Prefill => self.repairer.replica.is_full(),
         };
         is_receiver_full && self.repairer.sync.was_recently_rejected(self.peer, tree)
     }
@@ -312,7 +321,12 @@ impl Exchange<'_> {
                     None => failed.add(&"the record does not belong to the partition"),
                 }
             }
-            received += failed.count_successes(repairer.replica.merge(applies).await);
+            let outcomes = repairer.replica.merge(applies).await;
+            if let Some(error) = outcomes.iter().filter_map(|one| one.as_ref().err()).find(|error| error.is_retryable())
+            {
+                failed.local = Some(error.clone());
+            }
+            received += failed.count_successes(outcomes);
         }
         received
     }
@@ -416,6 +430,8 @@ impl Exchange<'_> {
 struct Failures {
     count: usize,
     first: String,
+    /// The error for a record that this node has failed to store, but may be able to store later.
+    local: Option<ServeError>,
 }
 
 impl Failures {

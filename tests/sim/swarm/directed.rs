@@ -45,6 +45,16 @@ fn failover_to_a_lagging_standby_loses_nothing() {
 }
 
 #[test]
+fn catching_up_on_a_failing_store_loses_nothing() {
+    let features = [Feature::Atomic, Feature::RedisClients, Feature::NativeClients, Feature::Ledger];
+    let reports = for_each_seed(seeds(1, 6), |seed| {
+        let obstacle = [Fault::SmallDisk, Fault::LowMemory, Fault::FailingWrites][usize::try_from(seed % 3).unwrap()];
+        run_without_violations(&Plan::directed(seed, &features, &[Fault::LoseDisk, obstacle]))
+    });
+    assert!(has_reached(&reports, Branch::CaughtUp), "no node has caught up");
+}
+
+#[test]
 fn hung_member_delays_no_change_and_serves_its_clients() {
     let common = [
         Feature::DeadMember,
