@@ -211,6 +211,7 @@ mod tests {
 
     use super::*;
     use crate::summary::Summaries;
+    use crate::usage::Tracked;
 
     fn check(max_keys: Option<u64>, max_bytes: Option<u64>) -> QuotaCheck {
         let quota = Quota::new(max_keys, max_bytes, EvictionPolicy::NoEviction);
@@ -242,6 +243,22 @@ mod tests {
         assert!(check.admit(None, 48).unwrap_err().is_over_quota() && check.may_reject(48));
         assert!(check.admit(Some(47), 48).is_err());
         assert!(check.admit(Some(60), 55).is_ok());
+    }
+
+    #[test]
+    fn uncounted_cache_delays_writes_while_memory_is_short() {
+        let QuotaCheck { table, keyspace, .. } = check(None, None);
+        let quota = Quota::new(None, None, EvictionPolicy::AllKeysLru);
+        let partitions = Partitions::new(16).unwrap();
+        table.track(vec![Tracked { keyspace: keyspace.clone(), quota, partitions, owned: vec![partitions.of(0)] }]);
+        assert_eq!(table.estimate(&keyspace), None);
+
+        let is_behind = |throttles_caches| {
+            table.is_behind(&keyspace.key(b"key"), || MemoryState { throttles_caches, ..MemoryState::default() })
+        };
+        assert!(is_behind(true) && !is_behind(false));
+        table.forget_pressure();
+        assert!(is_behind(true) && !is_behind(false));
     }
 
     #[test]

@@ -39,6 +39,9 @@ pub struct Tracked {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Throttle {
     Never,
+    /// The store urgently needs memory, and the cache may have keys. This applies until the cache has been counted and
+    /// examined, because nothing is evicted before that.
+    MemoryIsShort,
     /// The cache is far above its quota, or has keys whose memory the store urgently needs.
     FarAboveLimit,
     Always,
@@ -123,6 +126,7 @@ impl Limits {
         }
         match self.throttle {
             Throttle::Never => false,
+            Throttle::MemoryIsShort => is_memory_short && estimate().is_none_or(|usage| usage.keys > 0),
             Throttle::FarAboveLimit => {
                 estimate().is_some_and(|usage| is_far_above(self.quota, usage) || is_memory_short && usage.keys > 0)
             }
@@ -170,7 +174,7 @@ impl UsageTable {
             owned_partitions.insert(keyspace.clone(), owned.into_iter().collect());
             keyspaces.insert(
                 keyspace,
-                Limits { quota, partitions, is_stuck: false, throttle: Throttle::Never, owner_short_until },
+                Limits { quota, partitions, is_stuck: false, throttle: Throttle::MemoryIsShort, owner_short_until },
             );
         }
         self.summaries.set_quotas(owned_partitions);
@@ -188,7 +192,7 @@ impl UsageTable {
     pub fn forget_pressure(&self) {
         for limits in self.keyspaces.lock().values_mut() {
             limits.is_stuck = false;
-            limits.throttle = Throttle::Never;
+            limits.throttle = Throttle::MemoryIsShort;
         }
     }
 
