@@ -188,7 +188,7 @@ impl UsageTable {
         recency.keyspaces = lru;
     }
 
-    /// Forgets that caches were stuck or throttled, because their usage is no longer known.
+    /// Resets the state of the caches to that before their first count, because their usage is no longer known.
     pub fn forget_pressure(&self) {
         for limits in self.keyspaces.lock().values_mut() {
             limits.is_stuck = false;

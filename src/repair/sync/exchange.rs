@@ -89,8 +89,9 @@ pub(crate) struct Exchange<'a> {
 pub enum Purpose {
     /// Each side receives the records that it lacks.
     Repair,
-    /// Like `Repair`, but after this node has lost data or promises. It must store every record that it can ever store,
-    /// because quorums will rely on it. Invalid records, and those that the peer rejects, are left to later comparisons.
+    /// Like `Repair`, but after this node has lost data or promises. Quorums will rely on this node, so the exchange
+    /// fails if a temporary error, such as a full disk, keeps it from storing a record. Invalid records, and those that
+    /// the peer rejects, are left to later comparisons.
     Refill,
     /// Like `Refill`, but only this node receives records. The tree need not have been checked for deleted keys.
     Prefill,
@@ -211,11 +212,12 @@ impl Exchange<'_> {
 
         self.repairer.sync.record_exchange(self.peer, tree, failed.count > 0);
         coverage::reached_if(failed.count > 0, Branch::ExchangeRejectedRecords);
-        match failed.local {
-            Some(error) if self.purpose.is_refill() => Err(SyncError::Local(error.to_string())),
-            _ if failed.count > 0 => Err(SyncError::Records(failed.count, failed.first)),
-            _ => Ok(transferred),
+        if self.purpose.is_refill()
+            && let Some(error) = failed.temporary_local_error
+        {
+            return Err(SyncError::Local(error.to_string()));
         }
+        if failed.count > 0 { Err(SyncError::Records(failed.count, failed.first)) } else { Ok(transferred) }
     }
 
     /// Checks whether the exchange would send the records again that a full store has recently rejected.
@@ -322,9 +324,9 @@ impl Exchange<'_> {
                 }
             }
             let outcomes = repairer.replica.merge(applies).await;
-            if let Some(error) = outcomes.iter().filter_map(|one| one.as_ref().err()).find(|error| error.is_retryable())
-            {
-                failed.local = Some(error.clone());
+            let mut errors = outcomes.iter().filter_map(|outcome| outcome.as_ref().err());
+            if let Some(error) = errors.find(|error| error.is_retryable()) {
+                failed.temporary_local_error = Some(error.clone());
             }
             received += failed.count_successes(outcomes);
         }
@@ -431,7 +433,7 @@ struct Failures {
     count: usize,
     first: String,
     /// The error for a record that this node has failed to store, but may be able to store later.
-    local: Option<ServeError>,
+    temporary_local_error: Option<ServeError>,
 }
 
 impl Failures {
