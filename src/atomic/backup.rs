@@ -12,11 +12,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini_common::knobs::Knob;
+use dynamomini_coordinator::checksums::PageChecksums;
 use dynamomini_coordinator::read_level::{ReadLevel, ReadMode};
 use dynamomini_coordinator::records::to_fetched;
 use dynamomini_coordinator::scan::{PageEnd, Scan, Selection};
 use dynamomini_coordinator::scope::RequestScope;
-use dynamomini_coordinator::{get, keyspace, quorum, ring};
+use dynamomini_coordinator::{get, keyspace, quorum, records, ring};
 use dynamomini_model::internal_key;
 use dynamomini_model::internal_key::InternalKey;
 use dynamomini_model::types::Namespace;
@@ -91,6 +92,10 @@ impl AtomicNamespaces {
             is_complete,
             scope,
         };
+        let checksums = PageChecksums::request(&scan, namespace, cursor.as_ref()).await;
+        let is_complete = |partition| checksums.match_local(&scan, partition);
+        let scan = Scan { is_complete: &is_complete, ..scan.clone() };
+
         let to_item =
             |_: &Bytes, key: &Bytes, state: &Siblings| is_user_data(key).then(|| (state.clone(), state.value_bytes()));
         scan.read(cursor, PageEnd::AtLimit, to_item).await
@@ -122,6 +127,26 @@ impl AtomicNamespaces {
                 (fetched != Fetched::Missing).then_some((key, fetched))
             };
             Ok(BackupReply::Page { items: records.into_iter().zip(states).filter_map(item).collect(), next })
+        })
+    }
+
+    /// Returns the sums of the checksums of the current records in each bucket, or none while they include flushed keys.
+    ///
+    /// The records may be newer than the snapshot. But no change leaves a sum as it was, because the tombstones stay while
+    /// the snapshot lasts. A bucket that equals an earlier backup now has therefore also equaled it in the snapshot.
+    pub fn snapshot_checksums<'a>(
+        self: &'a Arc<Self>,
+        namespace: &'a Namespace,
+        snapshot: u64,
+        scope: RequestScope<'a>,
+    ) -> BoxFuture<'a, Result<Vec<Option<u64>>, ServeError>> {
+        Box::pin(async move {
+            let keep = || self.submit(namespace, Transaction::KeepSnapshot(Some(snapshot)), scope.deadline);
+            if keep().await? != Output::Number(snapshot) {
+                return Ok(Vec::new());
+            }
+            let checksums = records::checksums(self.coordinator(), namespace, None, scope).await?;
+            keep().await.map(|_| checksums)
         })
     }
 

@@ -3,7 +3,7 @@
 //! 1. [`create`] locks the backup directory, and [`plan`] decides whether to resume an interrupted backup or to start
 //!    an incremental or full one.
 //! 2. [`BackupJob::run`] reads each namespace page by page. A full backup writes every record. An incremental backup
-//!    requests only digests, and leaves it to [`Diff`] to fetch and write the records that changed.
+//!    skips the unchanged buckets, requests only digests, and leaves it to [`Diff`] to write the records that changed.
 //! 3. If a page cannot be read or the caller interrupts the job, the current data file is finished and the resume point
 //!    is saved in the manifest.
 //! 4. If an incremental backup finds that one of the earlier backups is corrupt, the job starts over as a full backup.
@@ -18,12 +18,14 @@ use dynamomini_client::{Client, ClientError};
 use dynamomini_common::env::Env;
 use dynamomini_common::files;
 use dynamomini_model::record;
-use dynamomini_model::types::{Consistency, Namespace, NodeName, Quota};
+use dynamomini_model::types::{Bucket, Consistency, Namespace, NodeName, Quota};
 use dynamomini_storage::lock::Lock;
 use dynamomini_wire::backup::{BackupReply, BackupRequest, RecordsPageRequest};
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::rpc::Fetched;
+use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
+use tokio::task::yield_now;
 
 use crate::data_file::Corruption;
 use crate::directory::{Backup, BackupDirectory, is_single_backup};
@@ -276,62 +278,91 @@ impl BackupJob {
         on_progress: &mut impl FnMut(JobProgress) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let namespace = &position.namespace.clone();
-        // Selects the node that coordinates a request. It is incremented for each page, to rotate through the nodes.
-        let mut node_index = 0;
+        let mut fetcher = RecordFetcher { client, namespace, r, node_index: 0, snapshot };
+        if let Some(diff) = &mut self.diff {
+            let begin = diff.begin_namespace(&fetcher).map(Ok);
+            until_interrupted(begin, interrupt.as_mut(), &mut self.writer, position).await?;
+        }
         loop {
-            node_index += 1;
-            let page = RecordsPageRequest {
-                namespace: namespace.clone(),
-                cursor: Some(position.cursor()),
-                r,
-                digest_only: self.diff.is_some(),
-            };
-            let request = match snapshot {
-                Some(snapshot) => BackupRequest::SnapshotPage(snapshot, page),
-                None => BackupRequest::Page(page),
-            };
-            let reply = tokio::select! {
-                biased;
-                _ = &mut interrupt => Err(Interrupted.into()),
-                reply = waiting::explain(client, client.backup(node_index, &request)) => reply,
-            };
-            let (items, next) = match reply {
-                Ok(BackupReply::Page { items, next }) => (items, next),
-                Ok(_) => bail!("a node sent an unexpected response type; upgrade the node or this program"),
-                Err(error) => {
-                    // Everything before `position` is complete, so the next run can start there.
-                    if let BackupWriter::Files(files) = &mut self.writer {
-                        files.checkpoint(position)?;
-                    }
-                    return Err(error);
-                }
-            };
-
-            self.has_read_keys |= !items.is_empty();
-            let page_end = next.map(|cursor| ResumePoint::new(namespace, Some(&cursor)));
-            if let Some(diff) = &mut self.diff {
-                let fetcher = RecordFetcher { client, namespace, r, node_index, snapshot };
-                // The entries for part of this page may already have been written, so `position` is no longer a
-                // valid resume point. An interruption here therefore does not save one.
-                tokio::select! {
-                    biased;
-                    _ = &mut interrupt => return Err(Interrupted.into()),
-                    result = diff.compare(&fetcher, items, page_end.as_ref(), &mut self.writer) => result?,
-                }
+            let next = if let Some(diff) = &mut self.diff
+                && diff.skip_if_unchanged(namespace, Bucket(position.bucket))?
+            {
+                self.has_read_keys = true;
+                until_interrupted(yield_now().map(Ok), interrupt.as_mut(), &mut self.writer, position).await?;
+                let bucket = position.bucket + 1;
+                let next = ResumePoint { namespace: namespace.clone(), bucket, after: None };
+                (bucket < self.metadata.partitions.count()).then_some(next)
             } else {
-                for (key, fetched) in items {
-                    let Fetched::Record(record) = fetched else { continue };
-                    let key = Blob(record::namespaced_key(namespace, &key));
-                    self.writer.push(Entry { key, record: Some(record) })?;
-                }
-            }
+                // Each page has another coordinator.
+                fetcher.node_index += 1;
+                self.copy_page(&fetcher, position, interrupt.as_mut()).await?
+            };
 
-            let Some(page_end) = page_end else { return Ok(()) };
-            *position = page_end;
+            let Some(next) = next else { return Ok(()) };
+            *position = next;
             self.writer.advance(position)?;
             let BackupSize { keys, bytes, .. } = self.writer.size();
             let fraction = fraction_before(&self.metadata, namespace.as_str(), position.bucket);
             on_progress(JobProgress { fraction, keys, bytes })?;
         }
     }
+
+    /// Writes the keys of the page at `position`. Returns the position of the next page, if there is one.
+    async fn copy_page(
+        &mut self,
+        fetcher: &RecordFetcher<'_>,
+        position: &ResumePoint,
+        mut interrupt: Pin<&mut impl Future>,
+    ) -> anyhow::Result<Option<ResumePoint>> {
+        let RecordFetcher { client, namespace, r, node_index, snapshot } = *fetcher;
+        let cursor = Some(position.cursor());
+        let page = RecordsPageRequest { namespace: namespace.clone(), cursor, r, digest_only: self.diff.is_some() };
+        let request = match snapshot {
+            Some(snapshot) => BackupRequest::SnapshotPage(snapshot, page),
+            None => BackupRequest::Page(page),
+        };
+        let reply = waiting::explain(client, client.backup(node_index, &request));
+        let reply = until_interrupted(reply, interrupt.as_mut(), &mut self.writer, position).await?;
+        let BackupReply::Page { items, next } = reply else {
+            bail!("a node sent an unexpected response type; upgrade the node or this program");
+        };
+
+        self.has_read_keys |= !items.is_empty();
+        let page_end = next.map(|cursor| ResumePoint::new(namespace, Some(&cursor)));
+        if let Some(diff) = &mut self.diff {
+            // The entries for part of this page may already have been written, so `position` is no longer a valid resume
+            // point. An interruption here therefore does not save one.
+            tokio::select! {
+                biased;
+                _ = &mut interrupt => return Err(Interrupted.into()),
+                result = diff.compare(fetcher, items, page_end.as_ref(), &mut self.writer) => result?,
+            }
+        } else {
+            for (key, fetched) in items {
+                let Fetched::Record(record) = fetched else { continue };
+                let key = Blob(record::namespaced_key(namespace, &key));
+                self.writer.push(Entry { key, record: Some(record) })?;
+            }
+        }
+        Ok(page_end)
+    }
+}
+
+/// Awaits a step before which all keys up to `position` have been written. If it fails or is interrupted, the next run can
+/// start there.
+async fn until_interrupted<T>(
+    step: impl Future<Output = anyhow::Result<T>>,
+    interrupt: Pin<&mut impl Future>,
+    writer: &mut BackupWriter,
+    position: &ResumePoint,
+) -> anyhow::Result<T> {
+    let result = tokio::select! {
+        biased;
+        _ = interrupt => Err(Interrupted.into()),
+        result = step => result,
+    };
+    if let (Err(_), BackupWriter::Files(files)) = (&result, writer) {
+        files.checkpoint(position)?;
+    }
+    result
 }

@@ -1,29 +1,41 @@
 //! Computes an incremental backup: the keys that changed or disappeared since the previous backup.
 //!
-//! The cluster and the previous backups list their keys in the same order, so they are compared in one pass. The
-//! cluster sends only digests, and full records are fetched just for the keys that differ.
+//! The cluster and the previous backups list their keys in the same order, so they are compared in one pass. The nodes keep
+//! the sum of the checksums in each bucket. If the records of the previous backups have the same sum, the bucket is not
+//! read. For the other buckets, the cluster sends only digests, and full records are fetched just for the keys that differ.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini_client::Client;
 use dynamomini_common::limits;
 use dynamomini_model::record;
-use dynamomini_model::types::{Consistency, Namespace};
-use dynamomini_wire::backup::{BackupReply, BackupRequest, ReadRequest};
+use dynamomini_model::types::{Bucket, Consistency, Namespace};
+use dynamomini_wire::backup::{BackupReply, BackupRequest, ChecksumsRequest, ReadRequest};
 use dynamomini_wire::blob::Blob;
 use dynamomini_wire::rpc::Fetched;
+use tokio::time::Instant;
 
 use crate::manifest::BackupMetadata;
+use crate::previous::{PreviousKey, PreviousKeys};
 use crate::reader::BackupReader;
 use crate::writer::BackupWriter;
-use crate::{Entry, ResumePoint, waiting};
+use crate::{Entry, KeyPosition, ResumePoint, waiting};
+
+/// The time after which a page is read even if it is unchanged. The request keeps the snapshot of an atomic namespace alive.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// The comparison of the cluster with the previous backups.
 pub(super) struct Diff {
-    previous: BackupReader,
+    previous: PreviousKeys,
     /// The metadata of the new backup.
     metadata: BackupMetadata,
     /// Differences that have not been written yet, in key order.
     pending: Vec<Difference>,
+    /// The cluster's sum of checksums in each bucket of the current namespace.
+    checksums: Vec<Option<u64>>,
+    /// The time of the last response from the cluster.
+    responded_at: Instant,
 }
 
 /// A key that differs from the previous backups.
@@ -34,22 +46,45 @@ struct Difference {
 
 impl Diff {
     pub(super) fn new(previous: BackupReader, metadata: BackupMetadata) -> Self {
-        Self { previous, metadata, pending: Vec::new() }
+        let previous = PreviousKeys::new(previous, &metadata);
+        Self { previous, metadata, pending: Vec::new(), checksums: Vec::new(), responded_at: Instant::now() }
+    }
+
+    /// Requests the checksums of the next namespace. Without them, as from nodes of the previous release, every key is
+    /// compared.
+    pub(super) async fn begin_namespace(&mut self, fetcher: &RecordFetcher<'_>) {
+        let RecordFetcher { client, namespace, r, node_index, snapshot } = *fetcher;
+        let request = BackupRequest::Checksums(ChecksumsRequest { namespace: namespace.clone(), r, snapshot });
+        self.checksums = match waiting::explain_delay(client, client.try_backup(node_index, &request)).await {
+            Ok(BackupReply::Checksums(checksums)) => checksums,
+            reply => {
+                tracing::info!(%namespace, ?reply, "failed to find the unchanged partitions; will compare every key");
+                Vec::new()
+            }
+        };
+        self.responded_at = Instant::now();
+    }
+
+    /// Checks whether the cluster has the same records in a bucket as the previous backups, and skips them if so.
+    pub(super) fn skip_if_unchanged(&mut self, namespace: &Namespace, bucket: Bucket) -> anyhow::Result<bool> {
+        let Some(checksum) = self.checksums.get(bucket.0 as usize).copied().flatten() else { return Ok(false) };
+        if self.responded_at.elapsed() >= SILENCE_MAX || self.previous.checksum_of(namespace, bucket)? != Some(checksum)
+        {
+            return Ok(false);
+        }
+        self.previous.skip_while(|next| next.namespace == namespace.as_str() && next.bucket == bucket)?;
+        Ok(true)
     }
 
     /// Skips the keys that an interrupted backup has already covered.
     pub(super) fn skip(&mut self, resume: &ResumePoint) -> anyhow::Result<()> {
-        while self.previous.peek()?.is_some_and(|position| resume.includes(position)) {
-            self.previous.next()?;
-        }
-        Ok(())
+        self.previous.skip_while(|position| resume.includes(position))
     }
 
     /// Reads the rest of the previous backups to check them for corruption, because restoring this backup will depend
     /// on all of their data.
     pub(super) fn finish(mut self) -> anyhow::Result<()> {
-        while self.previous.next()?.is_some() {}
-        Ok(())
+        self.previous.skip_while(|_| true)
     }
 
     /// Compares one page of digests with the previous backups, and writes the differences. The page ends at `end`, or
@@ -64,22 +99,20 @@ impl Diff {
         end: Option<&ResumePoint>,
         writer: &mut BackupWriter,
     ) -> anyhow::Result<()> {
+        self.responded_at = Instant::now();
         let name = fetcher.namespace.as_str();
         for (key, fetched) in items {
             let storage_key = record::namespaced_key(fetcher.namespace, &key);
-            let current_position = self.metadata.position_of(&self.previous.hash, &storage_key);
             let mut previous_digest = None;
             // Read the previous backups up to this key. The page lists the cluster's keys in order. An earlier key that
             // appears only in the previous backups therefore no longer exists in the cluster.
-            while let (Some(next), Some(current)) = (self.previous.peek()?, &current_position) {
-                if next > current {
-                    break;
-                }
-                let Some((position, entry)) = self.previous.next()? else { break };
-                if position == *current {
-                    previous_digest = entry.record.as_deref().and_then(record::digest);
-                } else if entry.record.is_some() && position.namespace == name {
-                    self.push(fetcher, Difference { key: position.key, removed: true }, writer).await?;
+            if let Some(current) = self.metadata.position_of(self.previous.hash(), &storage_key) {
+                while let Some(PreviousKey { position, digest }) = self.previous.next_if(|next| *next <= current)? {
+                    if position == current {
+                        previous_digest = digest;
+                    } else if position.namespace == name {
+                        self.push(fetcher, Difference { key: position.key, removed: true }, writer).await?;
+                    }
                 }
             }
             let current_digest = if let Fetched::Digest(digest) = fetched { Some(digest) } else { None };
@@ -89,12 +122,12 @@ impl Diff {
         }
         // The previous backups may have keys that sort after the page's last item but are still in the key range that
         // the page covers. These keys no longer exist in the cluster either.
-        while self.previous.peek()?.is_some_and(|next| match end {
+        let is_covered = |next: &KeyPosition| match end {
             Some(end) => end.includes(next),
             None => *next.namespace <= *name,
-        }) {
-            let Some((position, entry)) = self.previous.next()? else { break };
-            if position.namespace == name && entry.record.is_some() {
+        };
+        while let Some(PreviousKey { position, .. }) = self.previous.next_if(is_covered)? {
+            if position.namespace == name {
                 self.push(fetcher, Difference { key: position.key, removed: true }, writer).await?;
             }
         }
@@ -129,6 +162,7 @@ impl Diff {
 }
 
 /// Fetches records from one namespace.
+#[derive(Clone, Copy)]
 pub(super) struct RecordFetcher<'a> {
     pub(super) client: &'a Client,
     pub(super) namespace: &'a Namespace,

@@ -9,7 +9,7 @@
 //! | `block`, `manifest`, `order` | The backup format. These modules do no I/O. |
 //! | `directory`, `writer`, `data_file` | Backups on disk. |
 //! | `choose`, `reader` | The backups that a restore reads, merged into one sequence of keys. |
-//! | `create`, `plan`, `incremental`, `restore`, `recreate`, `verify`, `lineage`, `retention` | The backup jobs. |
+//! | `create`, `plan`, `incremental`, `previous`, `restore`, `recreate`, `verify`, `lineage`, `retention` | The backup jobs. |
 //! | `snapshot`, `load` | Reading one state of an atomic namespace, and writing to it under a lease. |
 //! | `source`, `format`, `json_objects` | Opening an input file and detecting its format. |
 //! | `jsonl`, `dump` | The export formats: JSON, and the Redis dumps that [`rdb`] encodes. |
@@ -39,6 +39,7 @@ pub mod namespaces;
 mod order;
 mod paged;
 mod plan;
+mod previous;
 pub mod progress;
 pub mod reader;
 pub mod recreate;

@@ -40,25 +40,27 @@ impl Client {
     pub async fn backup(&self, rotation: usize, request: &BackupRequest) -> Result<BackupReply, ClientError> {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         loop {
-            let mut last_error = None;
-            for node in self.rotated_nodes(rotation) {
-                match self.backup_at(&node, request.clone()).await {
-                    Err(error) if error.is_retryable() => {
-                        tracing::debug!(
-                            target: LOG_TARGET, %node, %error,
-                            "backup request failed; trying another node"
-                        );
-                        last_error = Some(error);
-                    }
-                    outcome => return outcome,
-                }
+            match self.try_backup(rotation, request).await {
+                Err(error) if error.is_retryable() && Instant::now() < deadline => sleep(RETRY_DELAY).await,
+                outcome => return outcome,
             }
-
-            if Instant::now() >= deadline {
-                return Err(last_error.unwrap_or_else(unexpected));
-            }
-            sleep(RETRY_DELAY).await;
         }
+    }
+
+    /// Like [`Self::backup`], but tries each node only once.
+    #[doc(hidden)]
+    pub async fn try_backup(&self, rotation: usize, request: &BackupRequest) -> Result<BackupReply, ClientError> {
+        let mut last_error = None;
+        for node in self.rotated_nodes(rotation) {
+            match self.backup_at(&node, request.clone()).await {
+                Err(error) if error.is_retryable() => {
+                    tracing::debug!(target: LOG_TARGET, %node, %error, "backup request failed; trying another node");
+                    last_error = Some(error);
+                }
+                outcome => return outcome,
+            }
+        }
+        Err(last_error.unwrap_or_else(unexpected))
     }
 
     /// Returns the nodes to try, in order. If the client is pinned to a node, the result is only that node. If not, the

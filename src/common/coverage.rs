@@ -113,6 +113,8 @@ branches! {
     PartitionCounted,
     /// A coordinator listed a partition in order to count its keys, because no quorum agreed on the count.
     PartitionListed,
+    /// The replicas agreed on a key that was read together with others.
+    KeysReadTogether,
     /// A read queried an extra replica.
     ReadHedged,
     /// A sloppy read returned the responses of fewer than R nodes.

@@ -32,6 +32,7 @@
 //! reported only when it is read.
 
 mod prefixes;
+pub(crate) mod shared_reads;
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -638,11 +639,14 @@ impl<'a> WatchPoll<'a> {
     ) -> Result<Siblings, ServeError> {
         let coordinator = self.coordinator;
         let ring = ring(view, self.namespace)?;
-        let mut state = if level.is_linearizable() {
-            settle::read(coordinator, ring, key, level, self.keys_only, scope).await?
-        } else {
-            Box::pin(get::read(coordinator, ring, key, level, scope)).await?
+        let read = async {
+            if level.is_linearizable() {
+                settle::read(coordinator, ring, key, level, self.keys_only, scope).await
+            } else {
+                Box::pin(get::read(coordinator, ring, key, level, scope)).await
+            }
         };
+        let mut state = coordinator.watch_polls.reads.read((key.clone(), self.keys_only), read).await?;
         let is_missed = |version: &Version| {
             if version.is_minted() {
                 !state.context().covers(version.dot)

@@ -1,25 +1,24 @@
 //! Counts the keys of a namespace.
 //!
-//! Replicas keep a [summary](dynamomini_replica::summary) of each partition. If a quorum has counted the same keys,
-//! a scan of that quorum would find exactly those keys, so the count is used. The other partitions are listed.
+//! Replicas keep a count of each partition, which is used if a quorum [agrees](crate::agreement) on the keys. The other
+//! partitions are listed.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_handles::NodeHandles;
-use dynamomini_membership::members::peers::{PeerError, empty_response, unexpected};
+use dynamomini_membership::members::peers::{PeerError, unexpected};
 use dynamomini_model::types::{Consistency, Namespace, NodeId, PartitionId};
-use dynamomini_replica::read_gate::ReadScope;
+use dynamomini_replica::storage_error;
 use dynamomini_replica::summary::KeyTotals;
-use dynamomini_replica::{check_keyspace, storage_error};
 use dynamomini_wire::error::{ServeError, Verb};
 use dynamomini_wire::rpc::{CountReply, PartitionCount, PartitionCountsRequest, Reply, Request};
-use futures_util::future::{BoxFuture, join_all, try_join_all};
-use smallvec::SmallVec;
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, try_join_all};
 use tokio::time::{Instant, timeout_at};
 
+use crate::agreement::{agreed, read_summaries};
 use crate::scan::{IsComplete, Scan, Selection};
 use crate::scope::RequestScope;
 use crate::{Coordinator, keyspace, limits, pages, policy, quorum, ring, scan};
@@ -108,55 +107,22 @@ impl CountState {
     /// Requests the counts of the remaining partitions, with one message for each replica, and accepts those on which a
     /// quorum agrees. Returns whether it has accepted a count or found that a replica fails.
     async fn compare_replicas(&mut self, scan: &Scan<'_>, namespace: &Namespace) -> bool {
-        let mut quorums = Vec::with_capacity(self.remaining.len());
-        let mut wanted: BTreeMap<NodeId, Vec<PartitionId>> = BTreeMap::new();
-        for partition in &self.remaining {
-            let quorum = if (scan.is_complete)(*partition) && !self.failed.contains(&scan.coordinator.id) {
-                SmallVec::from_slice(&[scan.coordinator.id])
-            } else {
-                scan.preferred_quorum(*partition, &self.failed)
-            };
-            for node in &quorum {
-                wanted.entry(*node).or_default().push(*partition);
-            }
-            quorums.push(quorum);
-        }
-
-        let mut requests = Vec::with_capacity(wanted.len());
-        for (node, partitions) in &mut wanted {
-            let partitions = std::mem::take(partitions);
+        let request = |node, partitions| {
             let request = PartitionCountsRequest { namespace: namespace.clone(), partitions, wall_ms: scan.wall_ms };
-            requests.push(request_counts(scan, *node, request));
-        }
-        let results = join_all(requests).await;
-
-        let mut has_advanced = false;
-        let mut responses = BTreeMap::new();
-        for (node, result) in wanted.into_keys().zip(results) {
-            match result {
-                Ok(counts) => drop(responses.insert(node, counts.into_iter())),
-                Err(error) => {
-                    tracing::debug!(request = %scan.scope.trace, %node, %error, "failed to get a replica's counts of keys");
-                    self.failed.push(node);
-                    has_advanced = true;
-                }
-            }
-        }
-
-        for (partition, quorum) in std::mem::take(&mut self.remaining).into_iter().zip(quorums) {
-            // Each response has its counts in the order of the partitions.
-            let counts: SmallVec<[Option<PartitionCount>; 3]> =
-                quorum.iter().map(|node| responses.get_mut(node)?.next()?).collect();
-            match counts.first() {
-                Some(Some(first)) if counts.iter().all(|count| *count == Some(*first)) => {
-                    self.count.keys += first.keys;
+            request_counts(scan, node, request).boxed()
+        };
+        let before = (self.count.counted, self.failed.len());
+        let counts = agreed(scan, &self.remaining, &mut self.failed, request).await;
+        for (partition, count) in std::mem::take(&mut self.remaining).into_iter().zip(counts) {
+            match count {
+                Some(count) => {
+                    self.count.keys += count.keys;
                     self.count.counted += 1;
-                    has_advanced = true;
                 }
-                _ => self.remaining.push(partition),
+                None => self.remaining.push(partition),
             }
         }
-        has_advanced
+        before != (self.count.counted, self.failed.len())
     }
 }
 
@@ -171,10 +137,8 @@ async fn request_counts(
         let counts = timeout_at(options.deadline, partition_counts(coordinator, &request, options.deadline)).await;
         return Ok(counts.map_err(|_| ServeError::Unavailable("the storage is slow".into()))??);
     }
-    let expected = request.partitions.len();
     match coordinator.peers.request(node, Request::PartitionCounts(request), options).await? {
-        Reply::PartitionCounts(counts) if counts.len() == expected => Ok(counts),
-        Reply::PartitionCounts(_) => Err(empty_response()),
+        Reply::PartitionCounts(counts) => Ok(counts),
         other => Err(unexpected(other)),
     }
 }
@@ -187,31 +151,13 @@ pub fn partition_counts<'a>(
 ) -> BoxFuture<'a, Result<Vec<Option<PartitionCount>>, ServeError>> {
     Box::pin(async move {
         let PartitionCountsRequest { namespace, partitions, wall_ms } = request;
-        if partitions.len() > limits::PARTITIONS_MAX as usize {
-            let text =
-                format!("{} partitions in one request, the limit is {}", partitions.len(), limits::PARTITIONS_MAX);
-            return Err(ServeError::Limit(text.into()));
-        }
-        let epoch = base.replica.wait_until_readable(ReadScope::Any, deadline).await?;
-        let view = base.view();
-        let keyspace = keyspace(&view, namespace)?;
-        let prefix = keyspace.key(&[]);
-        let is_current = |partition: &PartitionId| base.replica.check_range(*partition, &prefix).is_ok();
-        let check_readable =
-            |partition: &PartitionId| base.replica.check_still_readable(ReadScope::Range(*partition, &prefix), epoch);
-
-        partitions.iter().try_for_each(check_readable)?;
-        let was_current: Vec<bool> = partitions.iter().map(is_current).collect();
-        let soft_deadline = Some(pages::replica_soft_deadline(deadline));
-        let totals = base.replica.count_keys(keyspace, partitions, *wall_ms, soft_deadline).await;
-        let totals = totals.map_err(|error| storage_error(&error))?;
-
-        let mut counts = Vec::with_capacity(totals.len());
-        for ((partition, was_current), totals) in partitions.iter().zip(was_current).zip(totals) {
-            let totals = totals.filter(|_| was_current && is_current(partition));
-            counts.push(totals.map(|KeyTotals { keys, digest, .. }| PartitionCount { keys, digest }));
-        }
-        check_keyspace(&base.views.catalog(), &prefix)?;
-        partitions.iter().try_for_each(check_readable).map(|()| counts)
+        let count = |keyspace| async move {
+            let soft_deadline = Some(pages::replica_soft_deadline(deadline));
+            let totals = base.replica.count_keys(&keyspace, partitions, *wall_ms, soft_deadline).await;
+            let totals = totals.map_err(|error| storage_error(&error))?;
+            let to_count = |KeyTotals { keys, digest, .. }| PartitionCount { keys, digest };
+            Ok(totals.into_iter().map(|totals| totals.map(to_count)).collect())
+        };
+        read_summaries(base, namespace, partitions, deadline, count).await
     })
 }

@@ -1,7 +1,10 @@
 //! The entry point for gets. It validates a request, starts a [read](super::read) for each key, and converts the states
-//! that the reads find to the results that clients see.
+//! that the reads find to the results that clients see. Many keys are first read [`together`].
+
+mod together;
 
 use std::sync::Arc;
+use std::task::{Poll, ready};
 
 use dynamomini_common::limits;
 use dynamomini_model::keyspace::Keyspace;
@@ -58,14 +61,33 @@ pub fn get(
     // Reading only some keys at a time limits the memory of a request that exceeds the size limit of a response.
     let read_all = async move {
         let count = keys.len();
+        let known = get.read_together(&keys, scope.borrow()).await;
+        let others: Vec<Blob> =
+            keys.into_iter().zip(&known).filter_map(|(key, known)| known.is_none().then_some(key)).collect();
         let read = |key: Blob| {
             let get = get.clone();
             scope.borrow().wait_for(move |scope, respond| get.start(&key, scope, respond))
         };
-        let outcomes = collect_within_limit(stream::iter(keys).map(read).buffered(CONCURRENCY), count).await;
+        let others = stream::iter(others).map(read).buffered(CONCURRENCY);
+        let outcomes = collect_within_limit(fill_gaps(known, others), count).await;
         respond(Ok(outcomes), &scope);
     };
     coordinator.env.spawn("get", read_all.instrument(span.exit()));
+}
+
+/// Returns the results in `known`, with the next of the `others` in the place of each `None`.
+fn fill_gaps(
+    known: Vec<Option<KeyRead>>,
+    mut others: impl Stream<Item = Result<KeyRead, ServeError>> + Unpin,
+) -> impl Stream<Item = Result<KeyRead, ServeError>> {
+    let mut known = known.into_iter().peekable();
+    stream::poll_fn(move |context| {
+        let other = match known.peek() {
+            Some(None) => ready!(others.poll_next_unpin(context)),
+            _ => None,
+        };
+        Poll::Ready(known.next().flatten().map(Ok).or(other))
+    })
 }
 
 /// The validated settings that apply to all keys of a request.

@@ -15,8 +15,10 @@
 //! backups, and `direct_get` for clients that coordinate a read themselves. Scans and the `peer_read` before a write
 //! wait for their quorums in `gather`. Scans, backups and watches `settle` the proposals that may not be chosen.
 
+mod agreement;
 mod call;
 pub mod changes;
+pub mod checksums;
 pub mod consensus;
 mod coordinator;
 pub mod count;

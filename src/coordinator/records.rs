@@ -24,6 +24,7 @@ use dynamomini_wire::rpc::Fetched;
 use futures_util::future::{BoxFuture, try_join_all};
 use tokio::time::Instant;
 
+use crate::checksums::{self, PageChecksums};
 use crate::read_level::{ReadLevel, ReadMode};
 use crate::scan::{PageEnd, Scan, Selection, needs_all_owners};
 use crate::scope::RequestScope;
@@ -74,6 +75,46 @@ pub fn to_fetched(
     }
 }
 
+/// Returns the scan with which a backup reads a namespace.
+fn backup_scan<'a>(
+    coordinator: &'a Arc<Coordinator>,
+    view: &'a ClusterView,
+    namespace: &Namespace,
+    r: Option<Consistency>,
+    scope: RequestScope<'a>,
+) -> Result<Scan<'a>, ServeError> {
+    let needed = backup_quorum(view, namespace, r)?;
+    let keyspace = keyspace(view, namespace)?;
+    Ok(Scan {
+        coordinator,
+        ring: ring(view, namespace)?,
+        needed,
+        asks_all_owners: needs_all_owners(coordinator, view, namespace, needed),
+        keyspace,
+        prefix: keyspace.key(b""),
+        limit: limits::SCAN_PAGE_MAX,
+        wall_ms: coordinator.env.expiry_ms(),
+        // A backup includes the tombstones of explicit deletes, so that a restore applies those deletes. Expired records
+        // are omitted.
+        selection: Selection::WithDeletes,
+        is_complete: &|_| false,
+        scope,
+    })
+}
+
+/// Returns the [sum of the checksums](crate::checksums) in each bucket, as far as a quorum agrees on it.
+pub fn checksums<'a>(
+    coordinator: &'a Arc<Coordinator>,
+    namespace: &'a Namespace,
+    r: Option<Consistency>,
+    scope: RequestScope<'a>,
+) -> BoxFuture<'a, Result<Vec<Option<u64>>, ServeError>> {
+    Box::pin(async move {
+        let view = coordinator.view();
+        checksums::of_buckets(&backup_scan(coordinator, &view, namespace, r, scope)?, namespace).await
+    })
+}
+
 /// Reads one page of records.
 pub fn page<'a>(
     coordinator: &'a Arc<Coordinator>,
@@ -83,25 +124,10 @@ pub fn page<'a>(
     Box::pin(async move {
         let RecordsPageRequest { namespace, cursor, r, digest_only } = request;
         let view = coordinator.view();
-        let ring = ring(&view, &namespace)?;
-        let needed = backup_quorum(&view, &namespace, r)?;
-        let keyspace = keyspace(&view, &namespace)?;
-        // A backup includes the tombstones of explicit deletes, so that a restore applies those deletes. Expired records
-        // are omitted.
-        let wall_ms = coordinator.env.expiry_ms();
-        let scan = Scan {
-            coordinator,
-            ring,
-            needed,
-            asks_all_owners: needs_all_owners(coordinator, &view, &namespace, needed),
-            keyspace,
-            prefix: keyspace.key(b""),
-            limit: limits::SCAN_PAGE_MAX,
-            wall_ms,
-            selection: Selection::WithDeletes,
-            is_complete: &|_| false,
-            scope,
-        };
+        let scan = backup_scan(coordinator, &view, &namespace, r, scope)?;
+        let checksums = PageChecksums::request(&scan, &namespace, cursor.as_ref()).await;
+        let is_complete = |partition| checksums.match_local(&scan, partition);
+        let scan = Scan { is_complete: &is_complete, ..scan.clone() };
 
         let to_item = |_: &Bytes, key: &Bytes, state: &Siblings| {
             let fetched = to_fetched(&coordinator.locator, &namespace, key, state, digest_only);

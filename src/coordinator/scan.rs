@@ -60,7 +60,8 @@ const FETCH_KEYS: usize = 16;
 /// The number of keys of one partition that are settled concurrently.
 const SETTLE_KEYS: usize = 8;
 
-/// Checks whether the local replica is known to have everything that a quorum would return for a partition.
+/// Checks whether the local replica is known to have everything that a quorum would return for a partition. A scan asks
+/// before and after it reads the partition.
 pub type IsComplete<'a> = &'a (dyn Fn(PartitionId) -> bool + Sync);
 
 /// The point at which a response ends once it has reached its limit on keys.
@@ -146,6 +147,7 @@ pub enum Selection {
     All,
 }
 
+#[derive(Clone)]
 pub struct Scan<'a> {
     pub coordinator: &'a Arc<Coordinator>,
     pub ring: &'a Ring,
@@ -341,7 +343,7 @@ impl Scan<'_> {
         record::position(self.coordinator.locator.hash(), &self.prefix)
     }
 
-    fn partitions_of(&self, bucket: Bucket) -> impl Iterator<Item = PartitionId> + use<> {
+    pub(crate) fn partitions_of(&self, bucket: Bucket) -> impl Iterator<Item = PartitionId> + use<> {
         self.ring.partitions().within(bucket, self.coordinator.locator.buckets())
     }
 
@@ -511,6 +513,7 @@ impl Scan<'_> {
         if pages.is_empty()
             && (self.is_complete)(partition)
             && let Ok(page) = self.request_page(coordinator.id, partition, after.clone(), limit).await
+            && (self.is_complete)(partition)
             && let Ok(page) = self.merge_replicas(bucket, &[(coordinator.id, page)]).await
         {
             return Ok(page);

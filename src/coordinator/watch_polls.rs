@@ -1,14 +1,17 @@
-//! The polls that a node is serving: their limits, the means to end them early, and the keyspaces that they watch.
+//! The polls that a node is serving: their limits, the means to end them early, their reads, and the keyspaces that they watch.
 
 use std::collections::BTreeMap;
 
 use dynamomini_model::keyspace::Keyspace;
+use dynamomini_model::version::Siblings;
+use dynamomini_storage::StorageKey;
 use dynamomini_transport::{ConnectionNumber, Peer};
 use dynamomini_wire::error::ServeError;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 use tokio::time::{Instant, timeout_at};
 
+use crate::changes::shared_reads::SharedReads;
 use crate::limits;
 
 /// The polls of all watches on one node.
@@ -23,6 +26,8 @@ pub struct WatchPolls {
     /// The time of the last poll of each keyspace.
     keyspaces: Mutex<BTreeMap<Keyspace, Instant>>,
     keyspace_added: Notify,
+    /// The reads of changed keys, by key and by whether the values are omitted.
+    pub(crate) reads: SharedReads<(StorageKey, bool), Result<Siblings, ServeError>>,
 }
 
 /// The registration of a shared poll, which is removed on drop.
@@ -42,6 +47,7 @@ impl Default for WatchPolls {
             shared: Mutex::default(),
             keyspaces: Mutex::default(),
             keyspace_added: Notify::new(),
+            reads: SharedReads::default(),
         }
     }
 }

@@ -438,7 +438,7 @@ pub fn outline(record: &[u8]) -> Option<Outline> {
 /// Fails if the bytes are not a valid record for this namespaced key.
 pub fn check(hash: &ClusterHash, namespaced_key: &[u8], record: &Bytes) -> Result<(), RecordError> {
     let format = *record.first().ok_or(RecordError::Corrupt)?;
-    let stored = read_u64(record, 1).ok_or(RecordError::Corrupt)?;
+    let stored = stored_checksum(record).ok_or(RecordError::Corrupt)?;
     if stored != checksum(hash, namespaced_key, format, &record[PREFIX_LEN..]) {
         return Err(RecordError::Corrupt);
     }
@@ -455,6 +455,19 @@ fn checksum(hash: &ClusterHash, namespaced_key: &[u8], format: u8, body: &[u8]) 
 /// Returns a record's digest, which is equal for equal states, or `None` if the record is truncated.
 pub fn digest(record: &[u8]) -> Option<u64> {
     read_u64(record, if is_stripped(record) { PREFIX_LEN } else { 1 })
+}
+
+/// Returns the checksum in a record, or `None` if the record is truncated. Unlike the digest, it changes when the record is
+/// stripped.
+#[doc(hidden)]
+pub fn stored_checksum(record: &[u8]) -> Option<u64> {
+    read_u64(record, 1)
+}
+
+/// Returns the checksum that a record would have under another namespaced key, or `None` if the record is truncated.
+#[doc(hidden)]
+pub fn checksum_under(hash: &ClusterHash, namespaced_key: &[u8], record: &[u8]) -> Option<u64> {
+    Some(checksum(hash, namespaced_key, *record.first()?, record.get(PREFIX_LEN..)?))
 }
 
 fn read_u64(record: &[u8], offset: usize) -> Option<u64> {

@@ -132,6 +132,9 @@ impl Action {
             Request::Backup(BackupRequest::Read(read) | BackupRequest::SnapshotRead(_, read)) => {
                 Self::repeated(format!("back up namespace {}", read.namespace))
             }
+            Request::Backup(BackupRequest::Checksums(checksums)) => {
+                Self::repeated(format!("back up namespace {}", checksums.namespace))
+            }
             Request::Backup(BackupRequest::Merge(merge)) => {
                 Self::repeated(format!("restore namespace {}", merge.namespace))
             }

@@ -11,7 +11,7 @@ use dynamomini_coordinator::{records, restore};
 use dynamomini_replica::pace::Priority;
 use dynamomini_replica::storage_error;
 use dynamomini_wire::atomic::Transaction;
-use dynamomini_wire::backup::{BackupReply, BackupRequest, ReadRequest, RecordsPageRequest};
+use dynamomini_wire::backup::{BackupReply, BackupRequest, ChecksumsRequest, ReadRequest, RecordsPageRequest};
 use dynamomini_wire::error::ServeError;
 
 use crate::core::Core;
@@ -25,7 +25,7 @@ fn priority(request: &BackupRequest) -> Option<Priority> {
         // Writes cost more while a snapshot lasts. The throttle would also take its reads of the register for those of
         // clients, and stay at the minimum share.
         BackupRequest::SnapshotPage(..) | BackupRequest::SnapshotRead(..) => Some(Priority::Urgent),
-        BackupRequest::StartSnapshot(_) | BackupRequest::EndSnapshot(..) => None,
+        BackupRequest::StartSnapshot(_) | BackupRequest::EndSnapshot(..) | BackupRequest::Checksums(_) => None,
         // An atomic namespace serves no clients until its restore ends.
         BackupRequest::AcquireLease(_) | BackupRequest::Load(..) | BackupRequest::Clear(..) => None,
     }
@@ -46,6 +46,7 @@ pub(crate) async fn serve(
             }
             BackupRequest::Page(RecordsPageRequest { namespace, .. })
             | BackupRequest::Read(ReadRequest { namespace, .. })
+            | BackupRequest::Checksums(ChecksumsRequest { namespace, snapshot: None, .. })
                 if core.view().is_atomic(&namespace) =>
             {
                 Err(ServeError::Invalid(format!(
@@ -54,6 +55,12 @@ pub(crate) async fn serve(
             }
             BackupRequest::Page(page) => records::page(&core.coordinator, page, scope).await,
             BackupRequest::Read(read) => records::read(&core.coordinator, read, scope).await,
+            BackupRequest::Checksums(ChecksumsRequest { namespace, r, snapshot: None }) => {
+                records::checksums(&core.coordinator, &namespace, r, scope).await.map(BackupReply::Checksums)
+            }
+            BackupRequest::Checksums(ChecksumsRequest { namespace, snapshot: Some(snapshot), .. }) => {
+                core.atomic.snapshot_checksums(&namespace, snapshot, scope).await.map(BackupReply::Checksums)
+            }
             BackupRequest::Merge(merge) if core.atomic.serves(&core.view(), &merge.namespace) => {
                 Err(dynamomini_atomic::missing_lease())
             }

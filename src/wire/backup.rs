@@ -36,6 +36,19 @@ pub enum BackupRequest {
     Load(Namespace, u64, LoadStep),
     /// Delete one page of the data that the restore with this lease replaces, from the cursor on.
     Clear(Namespace, u64, Option<ScanCursor>),
+    /// Return the sum of the checksums of the records in each bucket.
+    Checksums(ChecksumsRequest),
+}
+
+/// A request for the sums by which an incremental backup recognizes the buckets that have not changed.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ChecksumsRequest {
+    /// The namespace of the records.
+    pub namespace: Namespace,
+    /// As in [`RecordsPageRequest`].
+    pub r: Option<Consistency>,
+    /// The number of the snapshot that the backup reads, if the namespace is atomic.
+    pub snapshot: Option<u64>,
 }
 
 /// A request for a page of whole records.
@@ -102,6 +115,8 @@ pub enum BackupReply {
     Lease(u64),
     /// The cursor of the next page to delete, or `None` at the end.
     Cleared(Option<ScanCursor>),
+    /// The wrapping sum of the stored checksums in each bucket, in order. It is `None` unless a quorum agrees on it.
+    Checksums(Vec<Option<u64>>),
 }
 
 #[cfg(test)]
@@ -124,6 +139,9 @@ mod tests {
         assert_eq!(hex(&BackupRequest::AcquireLease(namespace.clone())), "08016e");
         assert_eq!(hex(&BackupRequest::Load(namespace.clone(), 7, LoadStep::Release)), "09016e0706");
         assert_eq!(hex(&BackupRequest::Clear(namespace.clone(), 7, None)), "0a016e0700");
+        let checksums = ChecksumsRequest { namespace: namespace.clone(), r: None, snapshot: Some(7) };
+        assert_eq!(hex(&BackupRequest::Checksums(checksums)), "0b016e000107");
+        assert_eq!(hex(&BackupReply::Checksums(vec![None, Some(7)])), "0702000107");
         let items = vec![(Blob::copy(b"k"), Blob::copy(b"r"))];
         let merge = MergeRequest { namespace, items, w: None, is_same_cluster: true };
         assert_eq!(hex(&BackupRequest::Merge(merge)), "03016e01016b01720001");

@@ -164,6 +164,7 @@ impl Request {
             Self::FetchPage(_)
             | Self::FetchLivePage(_)
             | Self::PartitionCounts(_)
+            | Self::PartitionChecksums(..)
             | Self::FetchPages(_)
             | Self::FetchRange(_) => (RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST),
 
@@ -214,6 +215,7 @@ impl Request {
             Self::Examine(ExamineRequest::Report(_) | ExamineRequest::Sizes) => 6,
             Self::SharedPoll(_) | Self::EndPoll(_) => 6,
             Self::Transact(_) | Self::Modify(_) => 6,
+            Self::Backup(BackupRequest::Checksums(_)) | Self::PartitionChecksums(..) => 6,
             Self::Bundle(bundle) if bundle.transactions.iter().any(|(transaction, _)| is_new(transaction)) => 6,
             Self::Range(_) | Self::FetchRange(_) | Self::FetchPages(PagesRequest { with_values: true, .. }) => 6,
             Self::Catalog(CatalogRequest::Change(
@@ -268,7 +270,7 @@ impl Request {
             Self::Range(range) => Some(&range.namespace),
             Self::Count(count) => Some(&count.namespace),
             Self::PartitionCounts(counts) => Some(&counts.namespace),
-            Self::PartitionRoots(namespace, _) => Some(namespace),
+            Self::PartitionRoots(namespace, _) | Self::PartitionChecksums(namespace, _) => Some(namespace),
             Self::Changes(changes) => Some(&changes.namespace),
             Self::SharedPoll(poll) => Some(&poll.namespace),
             _ => self.as_write().map(|put| &put.namespace),
@@ -387,6 +389,7 @@ impl Reply {
             | Self::Count(_)
             | Self::PartitionCounts(_)
             | Self::PartitionRoots(_)
+            | Self::PartitionChecksums(_)
             | Self::Pubsub(_)
             | Self::Done
             | Self::Unchanged => None,

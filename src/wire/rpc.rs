@@ -254,6 +254,8 @@ pub enum Request {
     SharedPoll(Box<SharedPoll>),
     /// Make the [`Request::SharedPoll`] with this ID on the same connection respond now. The reply is [`Reply::Done`].
     EndPoll(u64),
+    /// Peers only: return the sum of the checksums of a namespace's records in each of these partitions.
+    PartitionChecksums(Namespace, Vec<PartitionId>),
 }
 
 /// A node's reply to a request.
@@ -385,6 +387,8 @@ pub enum Reply {
     ReplicaRange(Box<ReplicaRange>),
     /// The response to [`Request::SharedPoll`]. It is `None` if the journal is not enough to continue from the position.
     SharedChanges(Option<Box<JournalChanges>>),
+    /// One sum for each requested partition, in order. It is `None` if the replica cannot vouch for it.
+    PartitionChecksums(Vec<Option<u64>>),
 }
 
 /// The parts of the catalog that a client needs.

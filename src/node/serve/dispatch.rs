@@ -1,6 +1,7 @@
 //! Passes an admitted request to its handler.
 
 use dynamomini_common::limits;
+use dynamomini_coordinator::checksums::partition_checksums;
 use dynamomini_coordinator::scope::{OwnedScope, RequestScope, Respond};
 use dynamomini_coordinator::{ClientPut, consensus, direct_get, find_duplicates, pass_on};
 use dynamomini_membership::members::gossip;
@@ -130,6 +131,9 @@ impl Serve {
             Request::Range(range) => Box::pin(self.range(range, scope)).await,
             Request::Count(count) => Box::pin(self.count(count, scope)).await,
             Request::PartitionCounts(request) => Box::pin(self.partition_counts(request, scope.deadline)).await,
+            Request::PartitionChecksums(namespace, partitions) => {
+                partition_checksums(core, &namespace, &partitions, scope.deadline).await.map(Reply::PartitionChecksums)
+            }
             Request::DirectGet(get) => Box::pin(direct_get(&core.coordinator, get, scope)).await.map(Reply::DirectRead),
             Request::Duplicates(request) => {
                 Box::pin(find_duplicates(&core.coordinator, request, scope)).await.map(Reply::Duplicates)

@@ -2,13 +2,13 @@
 //!
 //! The write loops update the summaries with [`Summaries::begin`] and [`Summaries::end`], and
 //! [`Replica::summarize`](crate::Replica::summarize) rebuilds them from the record headers. `DBSIZE`, scans, quotas,
-//! eviction, the stripping of expired values, keyspace events and the capacity checks read them.
+//! eviction, the stripping of expired values, keyspace events, incremental backups and the capacity checks read them.
 //!
 //! Summaries exist only in memory. Two invariants hold:
 //!
 //! - Every change of a record passes through a write loop, so a summary that was exact stays exact. The exceptions are
 //!   a new storage epoch, a write with an unknown outcome and a corrupt record, each of which causes a rebuild.
-//! - No reader depends on a summary for safety. Replicas must agree on a count or a page, the sequencer decides whether a key has
+//! - No reader depends on a summary for safety. Replicas must agree on a count, a checksum or a page, the sequencer decides whether a key has
 //!   expired, and a write loop checks a record before it strips it.
 //!
 //! Start with `partition` (one summary), then read this file (all summaries of a replica) and `walk` (the rebuild).
@@ -19,6 +19,7 @@ mod group;
 mod keyspace;
 mod partition;
 mod record;
+mod stored;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -54,6 +55,7 @@ use crate::limits;
 use crate::summary::expired::ExpiredKeys;
 use crate::summary::keyspace::KeyspaceState;
 use crate::summary::partition::{Counting, ExpiryWork, Summary};
+use crate::summary::stored::StoredTotals;
 use crate::summary::table::SummaryTable;
 use crate::summary::walk::Rebuild;
 
@@ -227,7 +229,7 @@ impl Summaries {
     pub fn stored_sizes(&self, partition: PartitionId) -> Vec<(Keyspace, DataSize)> {
         let state = self.state.lock();
         let summaries = state.summaries.of_partition(partition).iter();
-        summaries.map(|(name, summary)| (name.clone(), summary.stored)).collect()
+        summaries.map(|(name, summary)| (name.clone(), summary.stored.size)).collect()
     }
 
     /// Returns the size of a keyspace in those of the partitions that have been surveyed. Unlike a count, it starts no walk
@@ -242,7 +244,7 @@ impl Summaries {
             let live = summary.live_at(wall_ms);
             sample.keys += live.map_or(summary.usage().keys, |live| live.keys);
             sample.is_approximate |= live.is_none();
-            sample.bytes += summary.stored.bytes();
+            sample.bytes += summary.stored.size.bytes();
         }
         sample
     }
@@ -269,7 +271,7 @@ impl Summaries {
             namespace: grouped[name].clone(),
             tag: Blob::copy(group.tag()),
             bytes: group.bytes(),
-            node_bytes: state.summaries.iter().map(|(_, summary)| summary.stored.bytes()).sum(),
+            node_bytes: state.summaries.iter().map(|(_, summary)| summary.stored.size.bytes()).sum(),
         })
     }
 
@@ -304,16 +306,26 @@ impl Summaries {
         };
         let mut are_empty: Vec<bool> = partitions.iter().map(is_counted_as_empty).collect();
 
-        // Reads can see a change before the summary has it.
         if are_empty.contains(&true) {
-            let positions =
-                state.in_flight.iter().flatten().filter_map(|change| position(&state.hash, &change.key.key));
-            let changing: BTreeSet<PartitionId> = positions.map(|position| state.partitions.of(position)).collect();
+            let changing = state.changing_partitions();
             for (is_empty, partition) in are_empty.iter_mut().zip(partitions) {
                 *is_empty &= !changing.contains(partition);
             }
         }
         are_empty
+    }
+
+    /// Returns the sum of the checksums of a keyspace's records in each partition, or `None` where it is unknown. The sums
+    /// leave out the bookkeeping of an atomic namespace.
+    pub fn checksums(&self, name: &Keyspace, epoch: Epoch, partitions: &[PartitionId]) -> Vec<Option<u64>> {
+        let state = &mut *self.state.lock();
+        state.enter_epoch(epoch);
+        let changing = state.changing_partitions();
+        let checksum = |partition: &PartitionId| {
+            let stored = state.stored(*partition, name).filter(|_| !changing.contains(partition))?;
+            Some(stored.checksum(state.keyspaces.get(name)?.counting))
+        };
+        partitions.iter().map(checksum).collect()
     }
 
     /// Selects the keyspaces that have a quota, each with the partitions that this node owns. The usage of a partition counts
@@ -381,7 +393,8 @@ impl Summaries {
                 DELETE_QUEUES_BYTES_MAX / watched.len();
         }
         for name in added {
-            state.require_walks(&name);
+            // The walks look for the keys that expire.
+            state.require_walks_unless(&name, |stored| stored.expiring == 0);
             self.watch_added.notify_one();
         }
     }
@@ -505,12 +518,36 @@ impl State {
 
     /// Makes all summaries of a keyspace due. The walks in progress began too early to count.
     fn require_walks(&mut self, name: &Keyspace) {
+        self.require_walks_unless(name, |_| false);
+    }
+
+    /// Like [`Self::require_walks`], but spares the partitions whose records are known to meet a condition.
+    fn require_walks_unless(&mut self, name: &Keyspace, is_spared: impl Fn(StoredTotals) -> bool) {
         self.rebuilds.retain(|_, rebuild| !rebuild.covers(name));
-        if let Some(keyspace) = self.keyspaces.get_mut(name) {
-            for partition in self.partitions.iter() {
+        for partition in self.partitions.iter() {
+            if !self.stored(partition, name).is_some_and(&is_spared)
+                && let Some(keyspace) = self.keyspaces.get_mut(name)
+            {
                 keyspace.require_walk(partition);
             }
         }
+    }
+
+    /// Returns the sums over all records of a keyspace in a partition, if they are known exactly.
+    fn stored(&self, partition: PartitionId, name: &Keyspace) -> Option<StoredTotals> {
+        if !self.surveyed.contains(&partition) {
+            return None;
+        }
+        match self.summaries.get(partition, name) {
+            Some(summary) => summary.is_exact.then_some(summary.stored),
+            None => Some(StoredTotals::default()),
+        }
+    }
+
+    /// Returns the partitions with a write in flight. Reads can see such a change before the summary has it.
+    fn changing_partitions(&self) -> BTreeSet<PartitionId> {
+        let positions = self.in_flight.iter().flatten().filter_map(|change| position(&self.hash, &change.key.key));
+        positions.map(|position| self.partitions.of(position)).collect()
     }
 
     /// Changes a summary, and updates everything that is derived from it.
@@ -537,7 +574,10 @@ impl State {
         if let Some(keyspace) = self.keyspaces.get_mut(name).filter(|keyspace| keyspace.needs_upkeep()) {
             keyspace.summary_changed(partition, old_usage, summary);
         }
-        if summary.stored.keys == 0 && !summary.has_expiries() && summary.is_exact && self.surveyed.contains(&partition)
+        if summary.stored.size.keys == 0
+            && !summary.has_expiries()
+            && summary.is_exact
+            && self.surveyed.contains(&partition)
         {
             self.summaries.remove(partition, name);
         }

@@ -9,7 +9,6 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use dynamomini_common::env::millis;
-use dynamomini_model::capacity::DataSize;
 use dynamomini_model::record;
 use dynamomini_model::types::{Bucket, ConflictPolicy, NamespaceUsage};
 use dynamomini_storage::StorageKey;
@@ -18,6 +17,7 @@ use crate::garbage::{NEVER, is_worth_stripping};
 use crate::limits;
 use crate::summary::group::LeadingGroup;
 use crate::summary::record::{RecordChange, RecordInfo, quota_bytes};
+use crate::summary::stored::{StoredTotals, stored_size};
 
 /// The time for which a summary remembers expired keys, so that it can serve coordinators whose clocks differ.
 pub(super) const CLOCK_SKEW_MS: u64 = 1_000;
@@ -168,8 +168,8 @@ impl Expiry {
 /// The summary of one keyspace in one partition.
 #[derive(Debug)]
 pub(super) struct Summary {
-    /// The size of all records, including tombstones and internal records. It is known only in a surveyed partition.
-    pub(super) stored: DataSize,
+    /// All records, including tombstones and internal records. They are known only in a surveyed partition.
+    pub(super) stored: StoredTotals,
     pub(super) leading_group: LeadingGroup,
     /// The keys that are live at `counted_at`.
     live: KeyTotals,
@@ -189,7 +189,7 @@ impl Summary {
     pub(super) fn new(wall_ms: u64, is_exact: bool) -> Self {
         let start = wall_ms.saturating_sub(CLOCK_SKEW_MS);
         Self {
-            stored: DataSize::default(),
+            stored: StoredTotals::default(),
             leading_group: LeadingGroup::default(),
             live: KeyTotals::default(),
             counted_at: start,
@@ -231,7 +231,7 @@ impl Summary {
 
     /// Adds a record to the totals and to the list of expiries.
     fn count(&mut self, key: &StorageKey, position: u64, info: &RecordInfo, rules: &Rules) -> Option<ExpiryWork> {
-        self.stored = self.stored + stored_size(&key.key, info);
+        self.stored.add(&key.key, info);
         let counted = rules.counting.counted(&key.key, position, info);
         let work = ExpiryWork::of(key, info, rules);
         if counted.until <= self.counted_at {
@@ -273,11 +273,7 @@ impl Summary {
 
     /// Subtracts a record.
     fn remove(&mut self, key: &[u8], position: u64, info: &RecordInfo, counting: Counting) {
-        let size = stored_size(key, info);
-        self.stored.keys = self.stored.keys.saturating_sub(size.keys);
-        self.stored.metadata_bytes = self.stored.metadata_bytes.saturating_sub(size.metadata_bytes);
-        self.stored.value_bytes = self.stored.value_bytes.saturating_sub(size.value_bytes);
-
+        self.stored.remove(key, info);
         let counted = counting.counted(key, position, info);
         if counted.until > self.counted_at {
             self.live.remove(counted);
@@ -357,13 +353,5 @@ impl Summary {
         let retry_at = if self.is_exact { NEVER } else { self.created_at.saturating_add(RETRY_MS) };
         // A clock that was set back brings expired keys back to life.
         self.counted_at..renew_at.min(retry_at)
-    }
-}
-
-fn stored_size(key: &[u8], info: &RecordInfo) -> DataSize {
-    DataSize {
-        keys: 1,
-        metadata_bytes: (key.len() + info.header_bytes) as u64,
-        value_bytes: info.lifetime.value_bytes as u64,
     }
 }

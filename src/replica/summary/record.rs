@@ -15,6 +15,7 @@ use crate::garbage::NEVER;
 pub struct RecordInfo {
     pub lifetime: Lifetime,
     pub(super) header_bytes: usize,
+    pub(super) checksum: u64,
     /// The time until which the newest version is live.
     pub(super) newest_until: u64,
     /// The record's digest if it has siblings, and otherwise zero. Different sets of siblings can supersede each other's
@@ -28,7 +29,8 @@ impl RecordInfo {
     /// Returns the properties of a record, given at least its header. Returns `None` if the header is unreadable.
     pub(crate) fn of(record: &Bytes) -> Option<Self> {
         let Outline { lifetime, header_bytes, versions } = record::outline(record)?;
-        let mut info = Self { lifetime, header_bytes, newest_until: lifetime.live_until, ..Self::default() };
+        let checksum = record::stored_checksum(record)?;
+        let mut info = Self { lifetime, header_bytes, checksum, newest_until: lifetime.live_until, ..Self::default() };
         if versions > 1 && !record::is_stripped(record) {
             let until = |version: &Version| version.value.as_ref().map_or(0, |_| version.expires_at.unwrap_or(NEVER));
             info.newest_until = record::decode_header(record).ok()?.latest(0).map_or(0, until);

@@ -18,7 +18,8 @@ const COUNTING: Counting = Counting { conflict: ConflictPolicy::Siblings, has_in
 fn info(until: u64, value_bytes: usize) -> RecordInfo {
     let value_bytes = if until == 0 { 0 } else { value_bytes };
     let lifetime = Lifetime { live_until: until, dead_at: until, written_at: 0, has_delete: until == 0, value_bytes };
-    RecordInfo { lifetime, header_bytes: 30, newest_until: until, ..RecordInfo::default() }
+    let checksum = until.wrapping_mul(1_000).wrapping_add(value_bytes as u64 + 1);
+    RecordInfo { lifetime, header_bytes: 30, checksum, newest_until: until, ..RecordInfo::default() }
 }
 
 fn any_record() -> impl Strategy<Value = Option<RecordInfo>> {
@@ -177,6 +178,10 @@ proptest! {
             prop_assert_eq!(usage, NamespaceUsage::new(expected.keys, expected.bytes));
             let stored = store.summaries.stored_sizes(store.partition).pop().map(|(_, size)| size).unwrap_or_default();
             prop_assert_eq!(stored.keys, ended.iter().flatten().count() as u64);
+            let checksum = ended.iter().flatten().map(|info| info.checksum).fold(0, u64::wrapping_add);
+            let is_changing = !store.summaries.state.lock().changing_partitions().is_empty();
+            let checksums = store.summaries.checksums(&store.keyspace, EPOCH, &[store.partition]);
+            prop_assert_eq!(checksums, [(!is_changing).then_some(checksum)]);
             prop_assert_eq!(stored.value_bytes, ended.iter().flatten().map(|info| info.lifetime.value_bytes as u64).sum::<u64>());
         }
     }
@@ -191,6 +196,17 @@ fn record_that_arrives_expired_is_counted_for_an_earlier_time() {
     store.write(1, None, Some(info(1_800, 1)), 2_200);
     let keys_at = |wall_ms| store.live_keys(wall_ms).map(|totals| totals.keys);
     assert_eq!([1_700, 1_900, 2_200].map(keys_at), [Some(2), Some(1), Some(0)]);
+}
+
+#[test]
+fn new_watch_walks_only_partitions_with_expiring_keys() {
+    for (until, needs_walk) in [(NEVER, false), (0, false), (500, true), (NEVER - 1, true)] {
+        let store = Store::new(KEYS);
+        store.walk(&[info(NEVER, 1), info(until, 1)], 1_000);
+        store.summaries.watch(std::slice::from_ref(&store.keyspace));
+        let is_due = store.summaries.due(1_000).contains(&(store.keyspace.clone(), store.partition));
+        assert_eq!(is_due, needs_walk, "a record that is live until {until}");
+    }
 }
 
 #[test]
