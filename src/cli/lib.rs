@@ -95,14 +95,18 @@ const HELP: &str = "Examples:
   dynamomini get greeting
 
 Terms used in these help texts:
-  namespace         a separate set of keys with its own replication settings, like a Cassandra keyspace
+  namespace         a separate set of keys with its own replication settings, like a Cassandra
+                    keyspace
   partition         a range of key hashes; the unit in which data is assigned to nodes
   member            a node that belongs to the cluster
   owner             a node that stores a replica of a partition
   ownership change  a rebalance: partitions move between nodes, as when a node joins or leaves
-  N, R, W           the number of replicas of a key (N), and how many must respond to a read (R) or a write (W)
-  siblings          the values left by concurrent writes to one key; all are kept until a later write replaces them
-  causal context    a token returned by a read or write; pass it to a later write to say which values to replace
+  N, R, W           the number of replicas of a key (N), and how many must respond to a read (R) or
+                    a write (W)
+  siblings          the values left by concurrent writes to one key; all are kept until a later
+                    write replaces them
+  causal context    a token returned by a read or write; pass it to a later write to say which
+                    values to replace
 
 Exit status: 0 on success, 1 if the operation failed or was rejected, 2 for a usage or configuration error.";
 

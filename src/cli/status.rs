@@ -23,15 +23,20 @@ use crate::{AlreadyReported, Context, collect, redraw};
     after_help = "Queries all nodes in parallel, waiting up to --timeout for each. The exit status is 1 if a node does not respond.
 Problems with readiness, storage and connections are listed below the table, as `doctor` reports them.
 
-STATE     up, joining, leaving, removed, not ready, catching-up, or a problem of the storage, such as storage slow. A
-          node that does not respond is unreachable, until the others confirm that it is stopped or down
-KEYS      the number of stored keys, including tombstones. \"-\" means that the node's store does not respond
-HINTS     the number of writes that the node holds for other nodes. \"-\" means that it is still counting them
-COMPARED  how long ago anti-entropy last compared the node's partitions with their other replicas. Partitions are
-          compared at different times, and the oldest comparison is shown. \"-\" means that some partition has not
-          yet been compared with all of its other replicas, or that there are no other replicas
+STATE     up, joining, leaving, removed, not ready, catching-up, or a problem of the storage, such
+          as storage slow. A node that does not respond is unreachable, until the others confirm
+          that it is stopped or down
+KEYS      the number of stored keys, including tombstones. \"-\" means that the node's store does
+          not respond
+HINTS     the number of writes that the node holds for other nodes. \"-\" means that it is still
+          counting them
+COMPARED  how long ago anti-entropy last compared the node's partitions with their other replicas.
+          Partitions are compared at different times, and the oldest comparison is shown. \"-\"
+          means that some partition has not yet been compared with all of its other replicas, or
+          that there are no other replicas
 PEERS     the number of nodes that this node is connected to, out of all other nodes
-GOSSIP    the number of members that respond to probes, out of all. Nodes that have been removed are not counted
+GOSSIP    the number of members that respond to probes, out of all. Nodes that have been removed are
+          not counted
 
 Examples:
   dynamomini status

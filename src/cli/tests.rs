@@ -30,6 +30,19 @@ fn every_subcommand_has_a_description() {
     }
 }
 
+/// Clap wraps piped help at 100 columns, and would continue a longer row of a table in its first column.
+#[test]
+fn tables_in_help_texts_need_no_wrapping() {
+    let mut commands = vec![Cli::command()];
+    while let Some(command) = commands.pop() {
+        let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+        for row in help.lines().filter(|line| line.trim().contains("  ") || line.starts_with("   ")) {
+            assert!(row.chars().count() <= 100, "{}: {row}", command.get_name());
+        }
+        commands.extend(command.get_subcommands().cloned());
+    }
+}
+
 #[test]
 fn a_context_may_begin_with_a_dash() {
     // This position encodes to a token that starts with a dash.

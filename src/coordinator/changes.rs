@@ -11,6 +11,7 @@
 //! The local record may be outdated, or hold a write that will still lose. The node therefore reports the result of a
 //! read that leaves its state on a majority: a [linearizable](super::settle) read, or in an atomic namespace a read with
 //! repair. A poll thus never returns an older state than one that the client had received before it sent the poll.
+//! The polls that report the same change [share](shared_reads) that read.
 //! Restored versions keep their old timestamps, so the time of the restore decides whether they are new.
 //!
 //! A node normally finds changes in its *journal*, a list of the recently changed keys. If the client's offset is no
@@ -70,12 +71,6 @@ use crate::read_level::{ReadLevel, ReadMode};
 use crate::scope::RequestScope;
 use crate::{Coordinator, get, keyspace, limits, policy, quorum, records, ring, settle};
 
-/// The time to wait after a change before responding. Further changes can join the same response, which reduces the
-/// number of responses under load.
-const COALESCE_DELAY: Duration = Duration::from_millis(10);
-/// The time for which a node holds back changes that the keys' preferred owners report too. Without this delay, each change
-/// would cost a client one poll for every owner.
-const DUPLICATE_DELAY: Duration = Duration::from_millis(200);
 /// The longest time that a new watch waits for the writes that this node is storing. If a write takes longer, the watch
 /// may report it.
 const START_WAIT_MAX: Duration = Duration::from_millis(500);
@@ -325,10 +320,11 @@ impl<'a> WatchPoll<'a> {
     /// entries that match no prefix.
     async fn wait_for_entries(&self, offset: &mut JournalOffset, prefixes: &Prefixes) {
         let replica = &self.coordinator.replica;
+        let polls = &self.coordinator.watch_polls;
         let mut examined = *offset;
         let mut held_until = None;
         loop {
-            let mut changed = pin!(replica.journal().changed());
+            let mut changed = pin!(polls.changed());
             // Register before polling the journal, so that no change is missed.
             changed.as_mut().enable();
             let Some(page) = replica.changes_since(examined, |key| prefixes.matches(key)) else { return };
@@ -340,12 +336,11 @@ impl<'a> WatchPoll<'a> {
                 *offset = page.next;
                 changed.await;
             } else {
-                let until = *held_until.get_or_insert_with(|| Instant::now() + DUPLICATE_DELAY);
+                let until = *held_until.get_or_insert_with(|| Instant::now() + polls.duplicate_delay());
                 if Instant::now() >= until || timeout_at(until, changed).await.is_err() {
                     return;
                 }
             }
-            sleep(COALESCE_DELAY).await;
         }
     }
 

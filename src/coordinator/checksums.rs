@@ -38,7 +38,7 @@ pub(crate) async fn of_buckets(scan: &Scan<'_>, namespace: &Namespace) -> Result
 }
 
 /// The checksums on which a quorum has agreed, in the partitions that one page of a backup is likely to cover.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct PageChecksums(BTreeMap<PartitionId, u64>);
 
 impl PageChecksums {

@@ -37,12 +37,8 @@ impl Coordinator {
     pub fn new(base: NodeHandles, timeouts: ReplicaTimeouts) -> Arc<Self> {
         let shards = base.replica.shards();
         let inboxes = std::iter::repeat_with(|| Arc::new(Inbox::new())).take(shards.count()).collect();
-        Arc::new(Self {
-            shared: Arc::new(Shared::new(base, timeouts)),
-            watch_polls: WatchPolls::default(),
-            shards,
-            inboxes,
-        })
+        let watch_polls = WatchPolls::start(&base);
+        Arc::new(Self { shared: Arc::new(Shared::new(base, timeouts)), watch_polls, shards, inboxes })
     }
 
     /// Starts an operation on a key in this bucket. Operations of one bucket start in the order of these calls.

@@ -50,9 +50,9 @@ impl FetchOptions {
     }
 }
 
-/// Checks whether a record is missing, or known to be intact.
-fn is_verified(stored: &StoredValue) -> bool {
-    stored.is_checked || stored.value.is_none()
+/// Checks whether a partial read should use a cached record. Verifying a large one costs more than finding its header.
+fn is_cheap_to_verify(stored: &StoredValue) -> bool {
+    stored.is_checked || stored.value.as_ref().is_none_or(|record| record.len() <= record::SMALL_VALUES_MAX)
 }
 
 /// One replica's response to a read.
@@ -88,7 +88,8 @@ impl Replica {
     pub fn fetch_cached(&self, key: &StorageKey, options: FetchOptions) -> Option<FetchedRecord> {
         let epoch = self.check_readable(ReadScope::Key(&key.key)).ok()?;
         let ticket = self.acceptor.ticket(key);
-        let cached = self.engine.get_one_cached(key).filter(|stored| !options.is_partial() || is_verified(stored));
+        let cached =
+            self.engine.get_one_cached(key).filter(|stored| !options.is_partial() || is_cheap_to_verify(stored));
         let stored = cached.or_else(|| self.sufficient_header(key, options))?;
         let _span = tracing::debug_span!("storage_read", keys = 1);
         let fetched = self.to_fetched(key, stored, ticket, options).ok()?;
@@ -232,7 +233,7 @@ impl Replica {
             return self.fetch_some(keys, deadline).await;
         }
         // The cache is faster to search than the headers.
-        if let Some(cached) = self.engine.get_cached(keys).filter(|cached| cached.iter().all(is_verified)) {
+        if let Some(cached) = self.engine.get_cached(keys).filter(|cached| cached.iter().all(is_cheap_to_verify)) {
             let _span = tracing::debug_span!("storage_read", keys = keys.len());
             return Ok(cached);
         }
@@ -287,7 +288,7 @@ impl Replica {
             Some(record) => match record::digest(&record) {
                 Some(digest) if digest_only => Fetched::Digest(digest),
                 // A slice would keep the values in memory.
-                _ if header_only => {
+                _ if header_only && record.len() > record::SMALL_VALUES_MAX => {
                     let header = record::without_large_values(&record).map(Blob::copy);
                     Fetched::Record(header.unwrap_or(Blob(record)))
                 }

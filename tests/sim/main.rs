@@ -102,6 +102,7 @@ mod scripts;
 mod sentinel;
 mod sequencer;
 mod server_eviction;
+mod shared_work;
 mod sites;
 mod slow_links;
 mod stream_operations;

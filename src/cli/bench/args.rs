@@ -68,10 +68,12 @@ milliseconds.
 not_begun         scheduled operations that never started
 missing           reads that found no value
 siblings          reads that found siblings
-settled           writes for which the key was read first, so that the write could replace its siblings
+settled           writes for which the key was read first, so that the write could replace its
+                  siblings
 contexts_refused  causal contexts that were not cached because the cache was full
 turned_away       requests that an overloaded node rejected
-*_cpu_s_per_1000  CPU seconds per 1000 successful operations, for all nodes (node_) or for the benchmark itself (own_)
+*_cpu_s_per_1000  CPU seconds per 1000 successful operations, for all nodes (node_) or for the
+                  benchmark itself (own_)
 
 Examples:
   dynamomini bench load --keys 100000 --value-size 1KiB

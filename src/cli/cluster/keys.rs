@@ -17,9 +17,12 @@ use crate::table::{row, table};
 #[command(
     after_help = "Nodes generate the keys that encrypt gossip, and exchange those keys over authenticated connections. \
 No configuration is needed. To rotate the key:
-  dynamomini cluster keys add            distribute a new key; members use it only to decrypt for now
-  dynamomini cluster keys use ID         encrypt with the new key (a member switches once it has had the key for 10 s)
-  dynamomini cluster keys list           repeat until every member has the new key and the key's state is `in use`
+  dynamomini cluster keys add            distribute a new key; members use it only to decrypt for
+                                         now
+  dynamomini cluster keys use ID         encrypt with the new key (a member switches once it has had
+                                         the key for 10 s)
+  dynamomini cluster keys list           repeat until every member has the new key and the key's
+                                         state is `in use`
   dynamomini cluster keys remove OLD     revoke the old key permanently
 
 `use` is rejected if a live member has not received the new key. `remove` is rejected while the old key is still in \

@@ -52,9 +52,10 @@ Every change to the layout creates a new layout version. During an ownership cha
 version each member has reached.
 
 USES       the version that the member uses
-ENFORCES   the version that the member enforces. The member has finished the requests that it started under older
-           versions, and rejects new requests that use an older version
-HAS DATA   the version for which copying is complete: the member has all the data that this version assigns to it")]
+ENFORCES   the version that the member enforces. The member has finished the requests that it
+           started under older versions, and rejects new requests that use an older version
+HAS DATA   the version for which copying is complete: the member has all the data that this version
+           assigns to it")]
     Show {
         #[command(flatten)]
         connect: Connect,
@@ -62,17 +63,19 @@ HAS DATA   the version for which copying is complete: the member has all the dat
     /// Preview a change and check whether it is safe, without applying it.
     #[command(after_help = "The plan has one row for each node.
 
-OWNS, AFTER     the number of partitions that the node owns now (OWNS) and will own after the change (AFTER)
+OWNS, AFTER     the number of partitions that the node owns now (OWNS) and will own after the change
+                (AFTER)
 FETCHES, BYTES  the number of partitions that the node must fetch, and their estimated size
 DROPS           the number of partitions that the node gives up
-RATIO           the node's share of the data after the change, divided by its ideal share; 1.000 is balanced.
-                The ideal share depends on the node's weight and on the zones
+RATIO           the node's share of the data after the change, divided by its ideal share; 1.000 is
+                balanced. The ideal share depends on the node's weight and on the zones
 
 A second table shows whether the data fits. Its figures are estimates, and need an administrator certificate.
 
 KEYS, DATA      the records in the node's partitions, now and after the change (AFTER)
-PEAK MEMORY,    the memory and disk space that the node needs while it holds both its old and its new partitions,
-PEAK DISK       and its limits. With Redis as storage, the memory is that of the Redis server
+PEAK MEMORY,    the memory and disk space that the node needs while it holds both its old and its
+PEAK DISK       new partitions, and its limits. With Redis as storage, the memory is that of the
+                Redis server
 
 The exit status is 1 if the plan shows that the change is unsafe. Applying such a change requires --force.")]
     Plan {

@@ -30,8 +30,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
        cleanup (\"shed\" in JSON): one node deletes the partitions that it no longer owns
        repair: an anti-entropy run started with the `repair` command, or the recovery of a node
 STATE  pending, running, paused, done, failed or cancelled
-DONE   the number of completed partitions, out of the total. If namespaces have different replication factors (N),
-       each partition is counted once for each distinct replication factor
+DONE   the number of completed partitions, out of the total. If namespaces have different
+       replication factors (N), each partition is counted once for each distinct replication factor
 
 Without a subcommand, the tasks are listed. Each node remembers its last 16 finished tasks. Repairs are an exception: \
 a node remembers only the most recent repair. Pausing, resuming and cancelling require an administrator certificate.

@@ -198,13 +198,12 @@ impl Get {
             return None;
         }
 
-        if record::is_header_only(record) {
-            // The replica has verified the record from which it took the header.
-            return PartialState::decode(&record.0).ok().filter(|_| self.headers_only);
-        }
         let is_checked = source == self.coordinator.id;
-        decode_one(self.coordinator.locator.hash(), &location.storage_key.key, &record.0, is_checked)
-            .ok()
-            .map(Into::into)
+        match decode_one(self.coordinator.locator.hash(), &location.storage_key.key, &record.0, is_checked) {
+            Ok(state) => Some(state.into()),
+            // The replica has verified the record from which it took the header.
+            Err(_) if self.headers_only && record::is_header_only(record) => PartialState::decode(&record.0).ok(),
+            Err(_) => None,
+        }
     }
 }

@@ -15,6 +15,7 @@ use crate::cluster;
 use crate::cluster::address;
 use crate::cost::case::Case;
 use crate::cost::fixture::{Dimension, Fixture, NODES, ROUND_TRIP};
+use crate::fixtures::snapshots::skipped_keys;
 use crate::resp_client::{Connection, Reply};
 
 /// The time after a reply in which the nodes finish replicating and storing a change.
@@ -227,6 +228,10 @@ async fn run_native(client: &Client, operation: &str) -> Result<(), ClientError>
             while !matches!(watch.next_event().await?, Some(WatchEvent::Loaded)) {}
             client.set("text", "hello").await?;
             watch.next().await.map(drop)
+        }
+        "backup_checksums" => {
+            let namespace = Namespace::new("other1").unwrap();
+            skipped_keys(client, &namespace, None, &[]).await.map(drop)
         }
         "status" => client.status(&cluster::node(1)).await.map(drop),
         _ => panic!("`{operation}` is not a native operation"),

@@ -31,6 +31,8 @@ pub(super) enum Situation {
     /// A native transaction has committed in a run after a conflict.
     RepeatedNativeTransaction,
     Snapshot,
+    /// An incremental backup has found a record unchanged without reading it.
+    RecordSkippedByBackup,
     BlockingPop,
     WriteDuringRestore,
     WriteAfterRestore,
@@ -103,6 +105,7 @@ impl Summary {
                 Branch::CaughtUp,
                 Branch::FallbackWrite,
                 Branch::KeyEvicted,
+                Branch::KeysReadTogether,
                 Branch::AtomicBatchRepeated,
                 Branch::AtomicBundleRepeated,
                 Branch::AtomicBundleChained,
@@ -115,6 +118,7 @@ impl Summary {
                 Situation::TransactionOnSeveralKeys,
                 Situation::RepeatedNativeTransaction,
                 Situation::Snapshot,
+                Situation::RecordSkippedByBackup,
                 Situation::BlockingPop,
                 Situation::WriteDuringRestore,
                 Situation::WriteAfterRestore,

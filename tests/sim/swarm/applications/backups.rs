@@ -12,8 +12,10 @@ use dynamomini_wire::blob::Blob;
 use dynamomini_wire::rpc::Fetched;
 use rand::RngExt;
 
+use crate::fixtures::snapshots::skipped_keys;
 use crate::swarm::applications::{Application, Round, RoundResult, Verdict, ensure};
 use crate::swarm::plan::{ARCHIVE, COPY, namespace};
+use crate::swarm::summary::{Situation, encountered};
 use crate::swarm::violation::Violation;
 
 const KEYS: usize = 6;
@@ -69,6 +71,14 @@ impl Backups {
                 Fate::Deleted => client.remove(key.clone()).await.map(drop),
             };
             round.retry("change a key", change).await?;
+        }
+
+        let archive = namespace(ARCHIVE);
+        let is_skipped =
+            round.retry("compare checksums", async || skipped_keys(client, &archive, None, &self.backup).await).await?;
+        for (key, fate) in self.fates.iter().filter(|(key, _)| is_skipped(key.as_bytes())) {
+            ensure(*fate == Fate::Unchanged, || format!("{key} was {fate:?}, but an incremental backup skips it"))?;
+            encountered(Situation::RecordSkippedByBackup);
         }
 
         // The checksum of a record covers its namespace.

@@ -15,6 +15,7 @@ use dynamomini_collections::{EncodedValue, Header};
 use dynamomini_model::internal_key::PageSource;
 use dynamomini_model::record;
 use dynamomini_wire::backup::{BackupReply, BackupRequest, RecordsPageRequest};
+use dynamomini_wire::blob::Blob;
 use dynamomini_wire::rpc::Fetched;
 use futures_util::future::join_all;
 use rand::RngExt;
@@ -22,6 +23,7 @@ use rand::rngs::StdRng;
 use tokio::time::timeout;
 
 use crate::cluster::Cluster;
+use crate::fixtures::snapshots::skipped_keys;
 use crate::linearizability::workload::Servers;
 use crate::listeners::Listeners;
 use crate::resp_client::{Connection, Reply};
@@ -52,6 +54,8 @@ pub(super) struct Ledger {
     width: usize,
     elements: Cell<u64>,
     history: RefCell<Vec<Transaction>>,
+    /// The records of the last backup.
+    backup: RefCell<Vec<(Blob, Blob)>>,
 }
 
 fn key_name(key: usize) -> String {
@@ -96,6 +100,7 @@ impl Ledger {
             width: if plan.has(Feature::Pages) { 160 } else { 1 },
             elements: Cell::default(),
             history: RefCell::default(),
+            backup: RefCell::default(),
         }
     }
 
@@ -226,27 +231,39 @@ impl Ledger {
         Ok(())
     }
 
-    /// Reads all lists from a snapshot, as a backup does.
+    /// Reads all lists from a snapshot, as an incremental backup does.
     async fn back_up(&self) -> Option<()> {
         let (invoked, namespace) = (self.simulation.elapsed(), namespace(LEDGER));
         let reply = self.client.backup(0, &BackupRequest::StartSnapshot(namespace.clone())).await.ok()?;
         let BackupReply::Snapshot(snapshot) = reply else { panic!("{reply:?}") };
-        let (mut records, mut cursor) = (BTreeMap::new(), None);
+        let previous = self.backup.borrow().clone();
+        let is_skipped = skipped_keys(&self.client, &namespace, Some(snapshot), &previous).await.ok()?;
+        let mut backup: Vec<(Blob, Blob)> = previous.into_iter().filter(|(key, _)| is_skipped(key)).collect();
+        if !backup.is_empty() {
+            encountered(Situation::RecordSkippedByBackup);
+        }
+
+        let mut cursor = None;
         loop {
             let page = RecordsPageRequest { namespace: namespace.clone(), cursor, r: None, digest_only: false };
             let reply = self.client.backup(0, &BackupRequest::SnapshotPage(snapshot, page)).await.ok()?;
             let BackupReply::Page { items, next } = reply else { panic!("{reply:?}") };
-            for (key, fetched) in items {
+            for (key, fetched) in items.into_iter().filter(|(key, _)| !is_skipped(key)) {
                 let Fetched::Record(saved) = fetched else { panic!("{fetched:?}") };
-                let state =
-                    record::decode(self.client.view().hash(), &record::namespaced_key(&namespace, &key), &saved.0);
-                records.insert(key.0, state.unwrap().latest(0).unwrap().value.clone().unwrap());
+                backup.push((key, saved));
             }
             cursor = next;
             if cursor.is_none() {
                 break;
             }
         }
+
+        let mut records = BTreeMap::new();
+        for (key, saved) in &backup {
+            let state = record::decode(self.client.view().hash(), &record::namespaced_key(&namespace, key), &saved.0);
+            records.insert(key.0.clone(), state.unwrap().latest(0).unwrap().value.clone().unwrap());
+        }
+        self.backup.replace(backup);
         self.record_reads(invoked, (0..KEYS).map(|key| Records(records.clone()).read(key)).collect());
         encountered(Situation::Snapshot);
         self.client.backup(0, &BackupRequest::EndSnapshot(namespace, snapshot)).await.ok().map(drop)
