@@ -75,7 +75,6 @@ impl AtomicNamespaces {
     ) -> Result<(Vec<(Blob, Siblings)>, Option<ScanCursor>), ServeError> {
         let (coordinator, view) = (self.coordinator(), self.coordinator().view());
         let (ring, keyspace) = (ring(&view, namespace)?, keyspace(&view, namespace)?);
-        let is_whole_namespace = prefix.is_empty();
         let (needed, prefix, limit) =
             (quorum(&view, namespace, Verb::Read, None)?, keyspace.key(prefix), limits::SCAN_PAGE_MAX);
         let selection = Selection::All;
@@ -93,11 +92,7 @@ impl AtomicNamespaces {
             is_complete,
             scope,
         };
-        // A few records are not worth the round trip.
-        let checksums = match is_whole_namespace {
-            true => PageChecksums::request(&scan, namespace, cursor.as_ref()).await,
-            false => PageChecksums::default(),
-        };
+        let checksums = PageChecksums::request(&scan, namespace, cursor.as_ref()).await;
         let is_complete = |partition| checksums.match_local(&scan, partition);
         let scan = Scan { is_complete: &is_complete, ..scan.clone() };
 

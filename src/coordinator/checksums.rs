@@ -1,7 +1,7 @@
-//! Compares the sums of the records' checksums, which replicas keep for each partition, so that a backup reads less.
+//! Compares the sums of the records' checksums, which replicas keep for each partition, so that scans read less.
 //!
-//! An incremental backup skips the buckets whose sums have not changed. Any backup reads a partition only from its
-//! coordinator if that node has the same sum as a quorum.
+//! An incremental backup skips the buckets whose sums have not changed. A scan of a whole namespace reads a
+//! partition only from its coordinator if that node has the same sum as a quorum.
 
 use std::collections::BTreeMap;
 
@@ -37,12 +37,13 @@ pub(crate) async fn of_buckets(scan: &Scan<'_>, namespace: &Namespace) -> Result
     Ok(sums)
 }
 
-/// The checksums on which a quorum has agreed, in the partitions that one page of a backup is likely to cover.
+/// The checksums on which a quorum has agreed, in the partitions that one page of a scan is likely to cover.
 #[derive(Debug, Default)]
 pub struct PageChecksums(BTreeMap<PartitionId, u64>);
 
 impl PageChecksums {
-    /// Requests the checksums for the page of `scan` that starts at `cursor`.
+    /// Requests the checksums for the page of `scan` that starts at `cursor`. Requests none for a scan of a prefix, which
+    /// reads too little of each partition to gain from them.
     pub fn request<'a>(
         scan: &'a Scan<'_>,
         namespace: &'a Namespace,
@@ -50,13 +51,21 @@ impl PageChecksums {
     ) -> BoxFuture<'a, Self> {
         let first = cursor.map_or(0, |cursor| cursor.bucket.0);
         Box::pin(async move {
-            let buckets = (first..scan.coordinator.locator.buckets().count()).take(PAGE_BUCKETS);
-            let is_owned =
-                |partition: &PartitionId| scan.ring.preference_list(*partition).contains(&scan.coordinator.id);
+            if scan.prefix != scan.keyspace.key(&[]) {
+                return Self::default();
+            }
+            let buckets = (first..scan.coordinator.locator.buckets().count()).take(PAGE_BUCKETS.min(scan.limit));
             let mut partitions = Vec::new();
             for bucket in buckets {
-                partitions.extend(scan.partitions_of(Bucket(bucket)).filter(is_owned));
+                partitions.extend(scan.partitions_of(Bucket(bucket)));
             }
+            // The other partitions cannot match, or cost the replicas nothing to read.
+            let replica = &scan.coordinator.replica;
+            let local = replica.summaries().checksums(scan.keyspace, replica.epoch(), &partitions);
+            let are_dead = replica.lack_live_keys(&partitions, &scan.prefix, replica.epoch(), scan.wall_ms);
+            let mut are_useful = local.iter().zip(are_dead).map(|(sum, is_dead)| sum.unwrap_or(0) != 0 && !is_dead);
+            partitions.retain(|_| are_useful.next() == Some(true));
+
             let checksums = agreed_checksums(scan, namespace, &partitions).await;
             Self(partitions.into_iter().zip(checksums).filter_map(|(partition, sum)| Some((partition, sum?))).collect())
         })

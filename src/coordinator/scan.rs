@@ -12,7 +12,8 @@
 //! [reads every owner](needs_all_owners) that responds.
 //!
 //! A record's header has all that a merge needs, so a scan of keys reads and sends only headers. The page of a
-//! partition is often tiny or empty, so one message requests those of many partitions.
+//! partition is often tiny or empty, so one message requests those of many partitions. If the replicas have the same
+//! [checksums](super::checksums), only the local one is read.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -47,6 +48,7 @@ use futures_util::{FutureExt, StreamExt, stream};
 use smallvec::SmallVec;
 use tokio::time::{Instant, timeout_at};
 
+use crate::checksums::PageChecksums;
 use crate::gather::Gather;
 use crate::pages::{CONCURRENCY, first_pages, live_page, page};
 use crate::quorum::{GatherQuorum, ReplicaFailure};
@@ -108,6 +110,14 @@ pub fn scan<'a>(
             is_complete,
             scope,
         };
+
+        // The sequencer of an atomic namespace tracks the complete partitions itself.
+        let checksums = match view.atomicity(&namespace) {
+            Atomicity::Ordinary => PageChecksums::request(&scan, &namespace, cursor.as_ref()).await,
+            _ => PageChecksums::default(),
+        };
+        let is_complete = |partition| is_complete(partition) || checksums.match_local(&scan, partition);
+        let scan = Scan { is_complete: &is_complete, ..scan.clone() };
 
         let to_item = |_: &Bytes, key: &Bytes, state: &Siblings| scan.to_item(policy.conflict, key, state);
         let (items, next) = scan.read(cursor, page_end, to_item).await?;
