@@ -280,7 +280,7 @@ impl BackupJob {
         let namespace = &position.namespace.clone();
         let mut fetcher = RecordFetcher { client, namespace, r, node_index: 0, snapshot };
         if let Some(diff) = &mut self.diff {
-            let begin = diff.begin_namespace(&fetcher).map(Ok);
+            let begin = Box::pin(diff.begin_namespace(&fetcher).map(Ok));
             until_interrupted(begin, interrupt.as_mut(), &mut self.writer, position).await?;
         }
         loop {
@@ -321,7 +321,7 @@ impl BackupJob {
             Some(snapshot) => BackupRequest::SnapshotPage(snapshot, page),
             None => BackupRequest::Page(page),
         };
-        let reply = waiting::explain(client, client.backup(node_index, &request));
+        let reply = Box::pin(waiting::explain(client, client.backup(node_index, &request)));
         let reply = until_interrupted(reply, interrupt.as_mut(), &mut self.writer, position).await?;
         let BackupReply::Page { items, next } = reply else {
             bail!("a node sent an unexpected response type; upgrade the node or this program");

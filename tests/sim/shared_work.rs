@@ -50,7 +50,7 @@ async fn fill(client: &Client) {
 async fn back_up(cluster: &Cluster, namespace: &Namespace, path: &Path) -> (u64, u64) {
     let bytes_read = || (1..=3).map(|node| cluster.host(node).disk.bytes_read()).sum::<u64>();
     let client = cluster.client(1).await;
-    let env = cluster.world(1).env();
+    let env = cluster.simulation.world("backup", 1).env();
     let before = bytes_read();
     let scope = Scope::Namespace(namespace.clone());
     let destination = Destination::Directory { path, full: false };
