@@ -55,9 +55,12 @@ impl PageChecksums {
                 return Self::default();
             }
             let buckets = (first..scan.coordinator.locator.buckets().count()).take(PAGE_BUCKETS.min(scan.limit));
+            // A former owner may be deleting its copy.
+            let is_owned =
+                |partition: &PartitionId| scan.ring.preference_list(*partition).contains(&scan.coordinator.id);
             let mut partitions = Vec::new();
             for bucket in buckets {
-                partitions.extend(scan.partitions_of(Bucket(bucket)));
+                partitions.extend(scan.partitions_of(Bucket(bucket)).filter(is_owned));
             }
             // The other partitions cannot match, or cost the replicas nothing to read.
             let replica = &scan.coordinator.replica;
