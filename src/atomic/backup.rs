@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini_common::knobs::Knob;
-use dynamomini_coordinator::checksums::PageChecksums;
 use dynamomini_coordinator::read_level::{ReadLevel, ReadMode};
 use dynamomini_coordinator::records::to_fetched;
+use dynamomini_coordinator::scan::checksums::PageChecksums;
 use dynamomini_coordinator::scan::{PageEnd, Scan, Selection};
 use dynamomini_coordinator::scope::RequestScope;
 use dynamomini_coordinator::{get, keyspace, quorum, records, ring};

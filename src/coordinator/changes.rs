@@ -11,7 +11,7 @@
 //! The local record may be outdated, or hold a write that will still lose. The node therefore reports the result of a
 //! read that leaves its state on a majority: a [linearizable](super::settle) read, or in an atomic namespace a read with
 //! repair. A poll thus never returns an older state than one that the client had received before it sent the poll.
-//! The polls that report the same change [share](shared_reads) that read.
+//! The polls that report the same change [share](super::shared_reads) that read.
 //! Restored versions keep their old timestamps, so the time of the restore decides whether they are new.
 //!
 //! A node normally finds changes in its *journal*, a list of the recently changed keys. If the client's offset is no
@@ -33,7 +33,6 @@
 //! reported only when it is read.
 
 mod prefixes;
-pub(crate) mod shared_reads;
 
 use std::collections::BTreeMap;
 use std::pin::pin;

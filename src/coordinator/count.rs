@@ -1,6 +1,6 @@
 //! Counts the keys of a namespace.
 //!
-//! Replicas keep a count of each partition, which is used if a quorum [agrees](crate::agreement) on the keys. The other
+//! Replicas keep a count of each partition, which is used if a quorum [agrees](crate::scan::agreement) on the keys. The other
 //! partitions are listed.
 
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, try_join_all};
 use tokio::time::{Instant, timeout_at};
 
-use crate::agreement::{agreed, read_summaries};
+use crate::scan::agreement::{agreed, read_summaries};
 use crate::scan::{IsComplete, Scan, Selection};
 use crate::scope::RequestScope;
 use crate::{Coordinator, keyspace, limits, pages, policy, quorum, ring, scan};

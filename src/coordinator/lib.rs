@@ -15,10 +15,8 @@
 //! backups, and `direct_get` for clients that coordinate a read themselves. Scans and the `peer_read` before a write
 //! wait for their quorums in `gather`. Scans, backups and watches `settle` the proposals that may not be chosen.
 
-mod agreement;
 mod call;
 pub mod changes;
-pub mod checksums;
 pub mod consensus;
 mod coordinator;
 pub mod count;
@@ -61,6 +59,7 @@ pub mod scan;
 pub mod scope;
 mod settle;
 mod shared;
+mod shared_reads;
 mod transfer_locks;
 mod transit;
 mod watch_polls;

@@ -24,8 +24,8 @@ use dynamomini_wire::rpc::Fetched;
 use futures_util::future::{BoxFuture, try_join_all};
 use tokio::time::Instant;
 
-use crate::checksums::{self, PageChecksums};
 use crate::read_level::{ReadLevel, ReadMode};
+use crate::scan::checksums::{self, PageChecksums};
 use crate::scan::{PageEnd, Scan, Selection, needs_all_owners};
 use crate::scope::RequestScope;
 use crate::{Coordinator, get, keyspace, policy, quorum, ring, settle};
@@ -102,7 +102,7 @@ fn backup_scan<'a>(
     })
 }
 
-/// Returns the [sum of the checksums](crate::checksums) in each bucket, as far as a quorum agrees on it.
+/// Returns the [sum of the checksums](crate::scan::checksums) in each bucket, as far as a quorum agrees on it.
 pub fn checksums<'a>(
     coordinator: &'a Arc<Coordinator>,
     namespace: &'a Namespace,

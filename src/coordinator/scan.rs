@@ -13,7 +13,10 @@
 //!
 //! A record's header has all that a merge needs, so a scan of keys reads and sends only headers. The page of a
 //! partition is often tiny or empty, so one message requests those of many partitions. If the replicas have the same
-//! [checksums](super::checksums), only the local one is read.
+//! [`checksums`], only the local one is read.
+
+pub(crate) mod agreement;
+pub mod checksums;
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -48,10 +51,10 @@ use futures_util::{FutureExt, StreamExt, stream};
 use smallvec::SmallVec;
 use tokio::time::{Instant, timeout_at};
 
-use crate::checksums::PageChecksums;
 use crate::gather::Gather;
 use crate::pages::{CONCURRENCY, first_pages, live_page, page};
 use crate::quorum::{GatherQuorum, ReplicaFailure};
+use crate::scan::checksums::PageChecksums;
 use crate::scope::RequestScope;
 use crate::{Coordinator, get, keyspace, limits, policy, quorum, quorum_error, ring, settle};
 

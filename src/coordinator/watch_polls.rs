@@ -17,8 +17,8 @@ use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::changes::shared_reads::SharedReads;
 use crate::limits;
+use crate::shared_reads::SharedReads;
 
 /// The time to wait after a change before the polls are woken. Further changes can join the same responses, which reduces
 /// their number under load.

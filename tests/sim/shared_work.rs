@@ -47,15 +47,14 @@ async fn fill(client: &Client) {
 }
 
 /// Backs up a namespace. Returns the number of keys that were saved or removed, and the bytes that the nodes have read.
-async fn back_up(cluster: &Cluster, namespace: &Namespace, path: &Path) -> (u64, u64) {
+async fn back_up(cluster: &Cluster, client: &Client, namespace: &Namespace, path: &Path) -> (u64, u64) {
     let bytes_read = || (1..=3).map(|node| cluster.host(node).disk.bytes_read()).sum::<u64>();
-    let client = cluster.client(1).await;
     let env = cluster.simulation.world("backup", 1).env();
     let before = bytes_read();
     let scope = Scope::Namespace(namespace.clone());
     let destination = Destination::Directory { path, full: false };
     let never = Box::pin(std::future::pending());
-    let report = create(&env, &client, scope, destination, None, never, &mut |_| Ok(())).await.unwrap();
+    let report = create(&env, client, scope, destination, None, never, &mut |_| Ok(())).await.unwrap();
     (report.size.keys + report.size.removed, bytes_read() - before)
 }
 
@@ -73,7 +72,7 @@ fn backup_reads_each_record_once_and_then_only_changed_partitions() {
             fill(&client).await;
 
             let directory = tempfile::tempdir().unwrap();
-            let back_up = || back_up(cluster, namespace, directory.path());
+            let back_up = || back_up(cluster, &client, namespace, directory.path());
             let (saved, full_bytes) = back_up().await;
             assert_eq!(saved, KEYS, "{kind:?} {name}");
             assert!(full_bytes < 2 * KEYS * VALUE_BYTES, "{kind:?} {name}: {full_bytes} bytes");
@@ -98,11 +97,12 @@ fn backup_reads_each_record_once_and_then_only_changed_partitions() {
 fn incremental_backup_notices_a_flush_that_has_not_deleted_the_records_yet() {
     simulate(1, 0.0, |simulation| async move {
         let cluster = start(simulation, Kind::Atomic).await;
-        fill(&cluster.client(1).await).await;
+        let client = cluster.client(1).await;
+        fill(&client).await;
         let directory = tempfile::tempdir().unwrap();
-        assert_eq!(back_up(&cluster, &Namespace::default(), directory.path()).await.0, KEYS);
+        assert_eq!(back_up(&cluster, &client, &Namespace::default(), directory.path()).await.0, KEYS);
         assert_eq!(cluster.listeners.connection(1).call("FLUSHDB").await, Reply::ok());
-        assert_eq!(back_up(&cluster, &Namespace::default(), directory.path()).await.0, KEYS);
+        assert_eq!(back_up(&cluster, &client, &Namespace::default(), directory.path()).await.0, KEYS);
     });
 }
 
@@ -171,10 +171,11 @@ fn watchers_share_the_reads_of_a_change() {
             watches.push(watch);
         }
 
+        let writer = cluster.client(WATCHERS + 1).await;
         let write = async {
             sleep(Duration::from_secs(1)).await;
             let before = quorum_reads(&cluster).await;
-            cluster.client(1).await.set("watched", "1").await.unwrap();
+            writer.set("watched", "1").await.unwrap();
             sleep(Duration::from_secs(1)).await;
             quorum_reads(&cluster).await - before
         };

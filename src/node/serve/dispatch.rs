@@ -1,7 +1,7 @@
 //! Passes an admitted request to its handler.
 
 use dynamomini_common::limits;
-use dynamomini_coordinator::checksums::partition_checksums;
+use dynamomini_coordinator::scan::checksums::partition_checksums;
 use dynamomini_coordinator::scope::{OwnedScope, RequestScope, Respond};
 use dynamomini_coordinator::{ClientPut, consensus, direct_get, find_duplicates, pass_on};
 use dynamomini_membership::members::gossip;

@@ -323,7 +323,7 @@ impl Summaries {
         let changing = state.changing_partitions();
         let checksum = |partition: &PartitionId| {
             let stored = state.stored(*partition, name).filter(|_| !changing.contains(partition))?;
-            Some(stored.checksum(state.keyspaces.get(name)?.counting))
+            Some(stored.checksum(state.keyspaces.get(name)?.counting.has_internal_keys))
         };
         partitions.iter().map(checksum).collect()
     }

@@ -4,7 +4,6 @@ use dynamomini_model::capacity::DataSize;
 use dynamomini_model::record;
 
 use crate::garbage::NEVER;
-use crate::summary::partition::Counting;
 use crate::summary::record::RecordInfo;
 
 /// The sums over a set of records.
@@ -44,8 +43,8 @@ impl StoredTotals {
     }
 
     /// Returns the sum of the checksums of the records that hold the user's data, including tombstones.
-    pub(super) fn checksum(&self, counting: Counting) -> u64 {
-        let excluded = if counting.has_internal_keys { self.bookkeeping_checksums } else { 0 };
+    pub(super) fn checksum(&self, has_internal_keys: bool) -> u64 {
+        let excluded = if has_internal_keys { self.bookkeeping_checksums } else { 0 };
         self.checksums.wrapping_sub(excluded)
     }
 }

@@ -15,13 +15,13 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use crate::agreement::{agreed, read_summaries};
 use crate::scan::Scan;
+use crate::scan::agreement::{agreed, read_summaries};
 
 /// The number of buckets whose checksums are requested for a page. Only small buckets make a page cover more.
 const PAGE_BUCKETS: usize = 64;
 
-/// Returns the sum of the checksums of the records in each bucket, as far as a quorum [agrees](crate::agreement) on it.
+/// Returns the sum of the checksums of the records in each bucket, as far as a quorum [agrees](crate::scan::agreement) on it.
 pub(crate) async fn of_buckets(scan: &Scan<'_>, namespace: &Namespace) -> Result<Vec<Option<u64>>, ServeError> {
     let coordinator = scan.coordinator;
     let partitions: Vec<PartitionId> = scan.ring.partitions().iter().collect();
