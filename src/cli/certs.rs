@@ -184,7 +184,7 @@ Examples:
 const REQUEST_HELP: &str = "The CA must copy these subject alternative names (URIs) from the request into the \
 certificate:
   dynamomini://node/NAME  dynamomini://client/NAME  dynamomini://admin/NAME
-  dynamomini://grant/NAMESPACE-or-*/PERMISSIONS-or-*/PERCENT-ENCODED-PREFIX  (one for each grant of a client)
+  dynamomini://grant/NAMESPACE-or-*/PERMISSIONS-or-*/PERCENT-ENCODED-PREFIX  (one for each grant)
   dynamomini-v2://grant/...  (used instead if the grant includes the script permission)
 The CA must also set the extended key usages. Nodes need serverAuth and clientAuth. Clients and administrators must \
 have only clientAuth. See certs/README.md.
