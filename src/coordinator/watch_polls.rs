@@ -93,7 +93,7 @@ impl WatchPolls {
     }
 
     /// Returns the time for which a poll holds back a change that another owner reports too. It delays a watch only if that
-    /// owner has failed.
+    /// owner has failed, has missed the write, or cannot be reached by the client.
     pub(crate) fn duplicate_delay(&self) -> Duration {
         let polls = u32::try_from(self.waiting()).unwrap_or(u32::MAX);
         (Duration::from_secs(1) / DUPLICATE_RESPONSES_PER_SECOND * polls)

@@ -1,7 +1,7 @@
 //! Compares the sums of the records' checksums, which replicas keep for each partition, so that scans read less.
 //!
-//! An incremental backup skips the buckets whose sums have not changed. A scan of a whole namespace reads a
-//! partition only from its coordinator if that node has the same sum as a quorum.
+//! An incremental backup skips the buckets whose sums have not changed. If the coordinator has the same sum as a
+//! quorum, a scan of a whole namespace reads the partition from the local replica alone.
 
 use std::collections::BTreeMap;
 
@@ -62,7 +62,7 @@ impl PageChecksums {
             for bucket in buckets {
                 partitions.extend(scan.partitions_of(Bucket(bucket)).filter(is_owned));
             }
-            // The other partitions cannot match, or cost the replicas nothing to read.
+            // An unknown sum cannot match, and a partition without live keys is cheap to read anyway.
             let replica = &scan.coordinator.replica;
             let local = replica.summaries().checksums(scan.keyspace, replica.epoch(), &partitions);
             let are_dead = replica.lack_live_keys(&partitions, &scan.prefix, replica.epoch(), scan.wall_ms);
