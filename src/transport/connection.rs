@@ -605,6 +605,10 @@ impl Monitored for ConnectionShared {
         self.pending.len() > 0 || self.bulk_pending.load(Ordering::SeqCst) > 0
     }
 
+    fn has_recent_client_request(&self, age_max: Duration) -> bool {
+        !self.peer.is_duplex() && self.pending.has_recent(1, age_max)
+    }
+
     fn is_initiator(&self) -> bool {
         self.quic.side().is_client()
     }

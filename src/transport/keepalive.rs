@@ -6,7 +6,7 @@
 //!
 //! 1. When a request starts or a peer is marked as suspect, the [`Wakeup`] is notified, which wakes the task.
 //! 2. At each interval, the task sends a probe on every monitored connection. A probe is a datagram that QUIC
-//!    acknowledges and the application never reads.
+//!    acknowledges and the application never reads. A client skips the probe if it has just sent a request.
 //! 3. If no packet at all arrives within the timeout, the task closes the connection.
 //! 4. When no connection needs monitoring, the task sleeps until it is woken or the idle keepalives are due.
 //!
@@ -27,6 +27,10 @@ use crate::limits;
 pub(crate) trait Monitored: Send + Sync {
     /// Returns whether any request is awaiting a reply.
     fn has_pending(&self) -> bool;
+    /// Returns whether a client's request that is younger than `age_max` is awaiting a reply. The peer must acknowledge such a
+    /// request, so it replaces a probe. That saves a node two packets per second for each busy watch. Nodes have few
+    /// connections to each other, so they always probe, which bridges slightly longer outages.
+    fn has_recent_client_request(&self, age_max: Duration) -> bool;
     /// Returns whether this side opened the connection. On an idle connection, only the side that opened it sends
     /// keepalives. That is enough to keep both ends open.
     fn is_initiator(&self) -> bool;
@@ -76,7 +80,7 @@ impl Silence {
 
     /// Probes a monitored connection, or closes it if it has been silent for `idle_timeout`. Returns whether the
     /// connection needed monitoring.
-    fn check(&self, connection: &impl Monitored, now: Instant, idle_timeout: Duration) -> bool {
+    fn check(&self, connection: &impl Monitored, now: Instant, interval: Duration, idle_timeout: Duration) -> bool {
         let mut state = self.lock();
         if !state.suspect && !connection.has_pending() {
             state.since = None;
@@ -101,7 +105,7 @@ impl Silence {
         let is_stalled = || connection.unconfirmed_rtt().is_some_and(|rtt| silent_for > rtt + rtt / 2);
         if silent_for >= idle_timeout || !silent_for.is_zero() && is_stalled() {
             connection.close_silent(silent_for);
-        } else {
+        } else if !silent_for.is_zero() || !connection.has_recent_client_request(interval) {
             connection.probe();
         }
         true
@@ -179,7 +183,7 @@ impl<C: Monitored + AsRef<Silence> + 'static> Keepalive<C> {
             // Arm the wakeup before scanning. If a request starts too late for the scan to see it, the request then
             // wakes the task.
             wakeup.armed.store(true, Ordering::SeqCst);
-            let monitored = strong.check(keepalive_due, idle_timeout);
+            let monitored = strong.check(keepalive_due, interval, idle_timeout);
             drop(strong);
 
             let wait = async {
@@ -203,13 +207,13 @@ impl<C: Monitored + AsRef<Silence> + 'static> Keepalive<C> {
 
     /// Checks each connection once. If `keepalive_due` is set, also sends keepalives on the idle connections that this
     /// side opened. Returns whether any connection needed monitoring.
-    fn check(&self, keepalive_due: bool, idle_timeout: Duration) -> bool {
+    fn check(&self, keepalive_due: bool, interval: Duration, idle_timeout: Duration) -> bool {
         let connections: Vec<Arc<C>> = self.lock().iter().filter_map(Weak::upgrade).collect();
         let now = Instant::now();
         let mut any_monitored = false;
 
         for connection in connections {
-            let monitored = connection.as_ref().as_ref().check(&*connection, now, idle_timeout);
+            let monitored = connection.as_ref().as_ref().check(&*connection, now, interval, idle_timeout);
             any_monitored |= monitored;
             if keepalive_due && !monitored && connection.is_initiator() {
                 connection.probe();
@@ -233,6 +237,7 @@ mod tests {
     #[derive(Default)]
     struct Fake {
         has_pending: AtomicBool,
+        has_recent_client_request: bool,
         unconfirmed_rtt: Option<Duration>,
         packets_received: AtomicU64,
         probes: AtomicU64,
@@ -243,6 +248,9 @@ mod tests {
     impl Monitored for Fake {
         fn has_pending(&self) -> bool {
             self.has_pending.load(Ordering::Relaxed)
+        }
+        fn has_recent_client_request(&self, _: Duration) -> bool {
+            self.has_recent_client_request
         }
         fn is_initiator(&self) -> bool {
             true
@@ -271,7 +279,8 @@ mod tests {
         /// Runs a check `seconds` after `start`. Returns the number of probes so far, and whether the connection was
         /// closed.
         fn check_after(&self, start: Instant, seconds: u64) -> (u64, bool) {
-            self.silence.check(self, start + Duration::from_secs(seconds), Duration::from_secs(3));
+            let now = start + Duration::from_secs(seconds);
+            self.silence.check(self, now, Duration::from_secs(1), Duration::from_secs(3));
             (self.probes.load(Ordering::Relaxed), self.ended.load(Ordering::Relaxed))
         }
     }
@@ -289,6 +298,18 @@ mod tests {
         fake.packets_received.store(7, Ordering::Relaxed);
         assert_eq!([104, 106].map(|seconds| fake.check_after(start, seconds)), [(4, false), (5, false)]);
         assert_eq!(fake.check_after(start, 107), (5, true));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn busy_client_probes_only_while_the_peer_is_silent() {
+        let fake = Fake { has_recent_client_request: true, ..Fake::default() };
+        let start = Instant::now();
+        fake.has_pending.store(true, Ordering::Relaxed);
+        for seconds in 0..=10 {
+            fake.packets_received.fetch_add(1, Ordering::Relaxed);
+            assert_eq!(fake.check_after(start, seconds), (0, false));
+        }
+        assert_eq!([11, 12, 13].map(|seconds| fake.check_after(start, seconds)), [(1, false), (2, false), (2, true)]);
     }
 
     #[tokio::test(start_paused = true)]
