@@ -14,20 +14,22 @@ use dynamomini_replica::summary::{Pacer, RecordInfo};
 use dynamomini_replica::trees::copies_of;
 use dynamomini_storage::StoreError;
 use dynamomini_wire::sync::TreeId;
+use tokio::time::Instant;
 
 use crate::gc::owned_trees;
 use crate::gc::status::{obstacle, update_memory_trend};
+use crate::sync::all_trees_built;
 use crate::{Repairer, limits};
 
-/// The delay before the first survey, so that it does not compete with the scan that builds the hash trees.
-const START_DELAY: Duration = Duration::from_secs(10);
+/// The longest time for which the first survey waits for the scan that builds the hash trees.
+const START_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// Runs the survey loop.
 pub(crate) async fn run(repairer: Arc<Repairer>) {
     let trees = repairer.replica.trees();
     let mut epoch = repairer.replica.epoch();
     let interval = repairer.reap_after.map_or(limits::SURVEY_INTERVAL, |age| limits::SURVEY_INTERVAL.min(age / 2));
-    pause(START_DELAY.min(interval)).await;
+    wait_for_trees(&repairer, START_DELAY_MAX.min(interval)).await;
     loop {
         // In a new epoch, the store's contents may have changed arbitrarily, so the earlier counts are invalid.
         let current = repairer.replica.epoch();
@@ -53,6 +55,18 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         update_overdue(&repairer, interval);
         update_memory_trend(&repairer).await;
         pause(interval).await;
+    }
+}
+
+/// Waits until the hash trees are built, but no longer than about `timeout`. Scans and backups are slower until the first
+/// survey, but the trees are more urgent.
+async fn wait_for_trees(repairer: &Repairer, timeout: Duration) {
+    let deadline = Instant::now() + timeout;
+    loop {
+        repairer.env.tick(limits::POLL_INTERVAL).await;
+        if all_trees_built(repairer) || Instant::now() >= deadline {
+            return;
+        }
     }
 }
 
