@@ -60,35 +60,41 @@ pub fn first_pages(
         let PagesRequest { partitions, prefix, limit, wall_ms, with_values } = request;
         let soft_deadline = replica_soft_deadline(deadline);
         // If this fails, all partitions are read, and the one that has caused the failure reports it.
-        let contents = base.replica.contents(&partitions, &prefix.0, wall_ms, deadline).await.ok();
-        let read = |(index, partition): (usize, PartitionId)| {
-            match contents.as_ref().map_or(Contents::AnyRecords, |contents| contents[index]) {
-                Contents::Nothing => return std::future::ready(Ok(LivePage::default())).left_future(),
-                Contents::DeadRecords => return std::future::ready(Ok(dead_page())).left_future(),
-                Contents::AnyRecords => {}
-            }
+        let contents = base.replica.contents(&partitions, &prefix.0, wall_ms, deadline).await;
+        let contents = contents.unwrap_or_else(|_| vec![Contents::AnyRecords; partitions.len()]);
+        let read = |partition: PartitionId| {
             let page = PageRequest { partition, prefix: prefix.clone(), after: None, limit };
             let read = async move {
                 base.locator.check_partition(partition)?;
                 let request = LivePageRequest { page, wall_ms, with_deletes: false, keys_only: !with_values };
                 live_page(base, &request, deadline).await
             };
-            read.boxed().right_future()
+            read.boxed()
         };
         // Each read of values can hold a whole page in memory.
         let concurrency = if with_values { VALUE_CONCURRENCY } else { CONCURRENCY };
-        let mut reads = stream::iter(partitions.into_iter().enumerate()).map(read).buffered(concurrency);
+        let mut to_read = Vec::new();
+        for (partition, contents) in partitions.into_iter().zip(&contents) {
+            if matches!(contents, Contents::AnyRecords) {
+                to_read.push(partition);
+            }
+        }
+        let mut reads = stream::iter(to_read).map(read).buffered(concurrency);
 
         let mut pages = Vec::new();
         let mut keys = 0;
         let mut bytes = 0;
         let mut skipped = 0;
-        while let Some(page) = reads.next().await {
-            let page = match page {
-                Ok(page) => page,
-                Err(error) if pages.is_empty() => return Err(error),
-                // The next request starts with this partition, and reports the error.
-                Err(_) => break,
+        for contents in contents {
+            let (page, is_late) = match contents {
+                Contents::Nothing => (LivePage::default(), false),
+                Contents::DeadRecords => (dead_page(), false),
+                Contents::AnyRecords => match reads.next().await {
+                    Some(Ok(page)) => (page, Instant::now() >= soft_deadline),
+                    Some(Err(error)) if pages.is_empty() => return Err(error),
+                    // The next request starts with this partition, and reports the error.
+                    Some(Err(_)) | None => break,
+                },
             };
             keys += page.items.len();
             bytes += page.items.iter().map(|(key, record)| key.len() + record.len()).sum::<usize>();
@@ -98,7 +104,7 @@ pub fn first_pages(
                 || bytes >= Knob::ListingSize.size(limits::SCAN_PAGE_BYTES)
                 || skipped >= limits::SCAN_SKIPPED_MAX;
             pages.push(page);
-            if is_full || pages.len() == limits::PARTITIONS_MAX as usize || Instant::now() >= soft_deadline {
+            if is_full || pages.len() == limits::PARTITIONS_MAX as usize || is_late {
                 break;
             }
         }

@@ -365,9 +365,21 @@ impl Scan<'_> {
     async fn prefetch(&self, buckets: Range<u32>, limit: usize, failed: &mut Vec<NodeId>) -> Vec<ReplicaPages> {
         let mut quorums = Vec::with_capacity(buckets.len());
         let mut wanted: BTreeMap<NodeId, Vec<PartitionId>> = BTreeMap::new();
+        // Partitions with the same owners have the same quorum, unless an owner serves only some of them.
+        let mut by_owners: BTreeMap<&[NodeId], SmallVec<[NodeId; 3]>> = BTreeMap::new();
         for partition in buckets.flat_map(|bucket| self.partitions_of(Bucket(bucket))) {
-            let is_local = (self.is_complete)(partition);
-            let quorum = if is_local { SmallVec::new() } else { self.preferred_quorum(partition, failed) };
+            let owners = self.ring.preference_list(partition);
+            let quorum = if (self.is_complete)(partition) {
+                SmallVec::new()
+            } else if let Some(quorum) = by_owners.get(owners) {
+                quorum.clone()
+            } else {
+                let quorum = self.preferred_quorum(partition, failed);
+                if owners.iter().all(|owner| self.coordinator.serves(*owner, ReadScope::All)) {
+                    by_owners.insert(owners, quorum.clone());
+                }
+                quorum
+            };
             for node in &quorum {
                 wanted.entry(*node).or_default().push(partition);
             }
@@ -423,6 +435,9 @@ impl Scan<'_> {
             } else {
                 reads.push(self.read_quorum(bucket, partition, after.clone(), limit, pages, failed).boxed());
             }
+        }
+        if reads.is_empty() {
+            return Ok(Page { skipped, ..Page::default() });
         }
         let page = join_partitions(try_join_all(reads).await?);
         Ok(Page { skipped: page.skipped + skipped, ..page })
