@@ -6,6 +6,7 @@ use std::time::Duration;
 use dynamomini_model::types::{ClusterName, Consistency, Namespace, Site, Zone};
 use dynamomini_transport::TlsFiles;
 
+use crate::document::DEV_CLIENT_FILE;
 use crate::merge::{ENV_CLIENT_CONFIG, Inputs, MergedSettings};
 use crate::node;
 use crate::problem::ConfigError;
@@ -33,9 +34,6 @@ pub struct ClientConfig {
     /// The write consistency level. `None` uses the namespace's default.
     pub w: Option<Consistency>,
 }
-
-/// The path at which `dynamomini dev` writes the client configuration, relative to the working directory.
-pub const DEV_CLIENT_FILE: &str = ".dynamomini/client.toml";
 
 /// Locates the client configuration file. The first of these is used: the `--config` flag, the environment variable,
 /// `.dynamomini/client.toml` if it exists, and `dynamomini/client.toml` in the user's configuration directory if it

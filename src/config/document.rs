@@ -14,6 +14,9 @@ use crate::problem::{Problem, Source};
 use crate::settings::{Kind, NAMESPACE_DEFAULT, SettingsTable, closest};
 use crate::value::{Value, from_toml};
 
+/// The path at which `dynamomini dev` writes the client configuration, relative to the working directory.
+pub const DEV_CLIENT_FILE: &str = ".dynamomini/client.toml";
+
 /// The contents of a configuration file.
 #[derive(Debug, Default)]
 pub struct Document {
@@ -47,6 +50,11 @@ pub fn read(settings_table: &'static SettingsTable, path: &Path) -> Document {
 fn read_text(path: &Path) -> Result<String, Problem> {
     let location = path.display().to_string();
     text::read_file(path, limits::CONFIG_FILE_MAX).map_err(|error| match error.kind() {
+        ErrorKind::NotFound if path.ends_with(DEV_CLIENT_FILE) => {
+            let remedy =
+                "`dynamomini dev` writes it into the directory in which it runs, so start it or correct the path";
+            Problem::at(location, "file not found", remedy)
+        }
         ErrorKind::NotFound => Problem::at(location, "file not found", "correct the path, or create the file"),
         ErrorKind::FileTooLarge => {
             let message = format!("is larger than {} bytes", limits::CONFIG_FILE_MAX);

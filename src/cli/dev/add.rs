@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail};
 use dynamomini_client::Client;
 use dynamomini_common::limits;
-use dynamomini_config::client::DEV_CLIENT_FILE;
+use dynamomini_config::document::DEV_CLIENT_FILE;
 use dynamomini_model::types::Zone;
 use dynamomini_placement::layout::{Change, Role};
 use dynamomini_storage::lock::{Lock, LockError};

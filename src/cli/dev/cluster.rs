@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
-use dynamomini_config::client::DEV_CLIENT_FILE;
+use dynamomini_config::document::DEV_CLIENT_FILE;
 use dynamomini_config::merge::Inputs;
 use dynamomini_config::{HostChecks, load_node};
 use dynamomini_model::types::NodeName;

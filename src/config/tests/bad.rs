@@ -38,6 +38,8 @@ fn syntax_errors_name_line_and_column() {
         problems(&missing, HostChecks::All),
         ["D/none.toml: file not found; correct the path, or create the file"]
     );
+    let missing = Inputs { file: Some(fixture_dir().join(".dynamomini/client.toml")), ..Inputs::default() };
+    assert!(problems(&missing, HostChecks::All)[0].contains("`dynamomini dev` writes it"));
 }
 
 #[test]
