@@ -69,7 +69,7 @@ async fn shows_every_step(storage: &str) {
     let lines = demo.read_until(r#""event":"done""#).await;
     let output = demo.finish().await;
     let transcript = lines.join("\n");
-    assert!(output.status.success() && output.stderr.is_empty(), "{transcript}\n{}", stderr(&output));
+    assert!(output.status.success() && output.stderr.is_empty(), "{}\n{transcript}", stderr(&output));
 
     let events: Vec<Value> = lines.iter().map(|line| serde_json::from_str(line).unwrap()).collect();
     let all = |name: &str| events.iter().filter(|event| event["event"] == name).collect::<Vec<_>>();

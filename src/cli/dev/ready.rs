@@ -29,23 +29,23 @@ pub(super) async fn client<'a>(
     nodes: impl Iterator<Item = &'a str>,
     timeout: Duration,
 ) -> anyhow::Result<Client> {
-    builder(files, nodes, timeout)?.connect().await.context("no node of the cluster responded")
-}
-
-/// Like [`client`], but returns the builder, so that the caller can add settings.
-pub(super) fn builder<'a>(
-    files: &TlsFiles,
-    nodes: impl Iterator<Item = &'a str>,
-    timeout: Duration,
-) -> anyhow::Result<ClientBuilder> {
-    // The nodes are local, so retry quickly instead of waiting long for each attempt.
+    // The nodes are local and may still be starting, so retry quickly instead of waiting long for each attempt.
     let links = LinkSettings {
         connect_timeout: Duration::from_millis(500),
         backoff_min: Duration::from_millis(20),
         backoff_max: Duration::from_millis(100),
         ..LinkSettings::default()
     };
-    let builder = Client::builder(TlsMaterial::load(files)?).links(links).timeout(timeout);
+    builder(files, nodes, timeout)?.links(links).connect().await.context("no node of the cluster responded")
+}
+
+/// Returns the builder of a client for the given nodes.
+pub(super) fn builder<'a>(
+    files: &TlsFiles,
+    nodes: impl Iterator<Item = &'a str>,
+    timeout: Duration,
+) -> anyhow::Result<ClientBuilder> {
+    let builder = Client::builder(TlsMaterial::load(files)?).timeout(timeout);
     Ok(nodes.fold(builder, |builder, quic| builder.node(quic)))
 }
 
