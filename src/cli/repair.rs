@@ -286,8 +286,8 @@ fn text(jobs: &[Job]) -> String {
             problems.push_str(&format!("{}: has loaded {loaded} of its {total} partitions so far\n", job.name));
         }
     }
-    let gap = if problems.is_empty() { "" } else { "\n" };
-    format!("{}{gap}{problems}", table(&rows))
+    let verdict = if problems.is_empty() { "all compared replicas are now equal\n" } else { &problems };
+    format!("{}\n{verdict}", table(&rows))
 }
 
 fn line(node: &NodeName, peer: &PeerSync) -> Vec<String> {

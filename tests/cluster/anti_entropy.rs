@@ -239,6 +239,8 @@ async fn repair_waits_and_reports_progress() {
     assert_eq!(report["nodes"][0]["id"], "n2");
     assert_eq!(report["nodes"][0]["partitions"].as_array().unwrap().len(), 1);
     assert_eq!(report["nodes"][0]["partitions"][0]["partition"], 3);
+    let output = crate::processes::run(&["repair", "--wait", "--config", &config]).await;
+    assert!(output.stdout.ends_with(b"\nall compared replicas are now equal\n"), "{output:?}");
     let output = run(&["--partition", "999999"]).await;
     assert_eq!(output.status.code(), Some(1), "repairing a partition that does not exist must fail");
 
