@@ -288,7 +288,7 @@ fn slow_pipeline_survives_eof_and_short_pause() {
     });
 }
 
-/// Starts three nodes with keys for several pages, and makes a scan of all of them take several command timeouts.
+/// Starts three nodes with keys for several pages, and makes a scan of their prefix `k` take several command timeouts.
 async fn start_with_slow_scans(simulation: Simulation) -> Cluster {
     let setup = Setup { nodes: 3, replica_timeout: Some(COMMAND_TIMEOUT / 2), ..Setup::default() };
     let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
@@ -307,12 +307,12 @@ fn scan_stops_when_its_client_is_gone() {
         let cluster = start_with_slow_scans(simulation).await;
         let mut observer = cluster.listeners.connection(1);
         let started = Instant::now();
-        assert_eq!(observer.call("KEYS *x").await, Reply::Array(Vec::new()));
+        assert_eq!(observer.call("KEYS k*x").await, Reply::Array(Vec::new()));
         assert!(started.elapsed() > 3 * COMMAND_TIMEOUT, "{:?}", started.elapsed());
 
         // The write waits for the scan, so the connection has no need for further input. It still runs.
         let mut client = cluster.listeners.connection(1);
-        client.send(&["KEYS *x", "SET after 1"]).await.unwrap();
+        client.send(&["KEYS k*x", "SET after 1"]).await.unwrap();
         client.shut_down().await.unwrap();
         let reply = timeout(2 * COMMAND_TIMEOUT, client.receive()).await.unwrap().unwrap();
         assert!(reply.is_error_with("ERR the scan was stopped"), "{reply}");
@@ -326,7 +326,7 @@ fn scan_stops_when_its_client_is_gone() {
 
         let mut client = cluster.listeners.connection(1);
         let id = client.call("CLIENT ID").await;
-        client.send(&["KEYS *x"]).await.unwrap();
+        client.send(&["KEYS k*x"]).await.unwrap();
         sleep(COMMAND_TIMEOUT / 10).await;
         observer.send(&[format!("CLIENT KILL ID {id}")]).await.unwrap();
         assert!(timeout(COMMAND_TIMEOUT / 2, client.receive()).await.unwrap().unwrap().is_error());
@@ -334,7 +334,7 @@ fn scan_stops_when_its_client_is_gone() {
 
         // The reply to `PING` cannot be sent, which shows that the connection is lost.
         let mut client = cluster.listeners.connection(1);
-        client.send(&["PING", "KEYS *x"]).await.unwrap();
+        client.send(&["PING", "KEYS k*x"]).await.unwrap();
         drop(client);
         sleep(COMMAND_TIMEOUT / 2).await;
         assert!(observer.call("INFO commandstats").await.to_string().contains("cmdstat_keys:calls=4,"));

@@ -23,6 +23,9 @@ use crate::{Repairer, limits};
 
 /// The longest time for which the first survey waits for the scan that builds the hash trees.
 const START_DELAY_MAX: Duration = Duration::from_secs(10);
+/// The pause after the first survey. It is short, because a new cluster converts the namespaces that are configured as
+/// atomic just after its start, which invalidates their summaries.
+const FIRST_PAUSE: Duration = Duration::from_secs(10);
 
 /// Runs the survey loop.
 pub(crate) async fn run(repairer: Arc<Repairer>) {
@@ -30,6 +33,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     let mut epoch = repairer.replica.epoch();
     let interval = repairer.reap_after.map_or(limits::SURVEY_INTERVAL, |age| limits::SURVEY_INTERVAL.min(age / 2));
     wait_for_trees(&repairer, START_DELAY_MAX.min(interval)).await;
+    let mut paused = Duration::ZERO;
     loop {
         // In a new epoch, the store's contents may have changed arbitrarily, so the earlier counts are invalid.
         let current = repairer.replica.epoch();
@@ -52,9 +56,10 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
             }
         }
 
-        update_overdue(&repairer, interval);
+        update_overdue(&repairer, paused);
         update_memory_trend(&repairer).await;
-        pause(interval).await;
+        paused = if paused.is_zero() { FIRST_PAUSE.min(interval) } else { interval };
+        pause(paused).await;
     }
 }
 
@@ -109,13 +114,13 @@ async fn survey(
 /// is well past the age at which it may be removed.
 ///
 /// A known obstacle resets the time, because the rounds need several minutes to catch up after it has gone. The time
-/// advances by one `interval` per survey, so that it excludes any period in which this process was suspended.
-fn update_overdue(repairer: &Repairer, interval: Duration) {
+/// advances by the planned pause before each survey, so that it excludes any period in which this process was suspended.
+fn update_overdue(repairer: &Repairer, paused: Duration) {
     let Some(reap_after) = repairer.reap_after else { return };
     let oldest = repairer.replica.trees().garbage(|garbage| garbage.total().oldest);
     let is_overdue = repairer.env.wall_ms().saturating_sub(oldest) > millis(reap_after + 2 * limits::GC_GRACE);
     let is_unexplained = is_overdue && obstacle(repairer).is_none();
 
     let mut state = repairer.gc.lock();
-    state.overdue_for = is_unexplained.then(|| state.overdue_for.map_or(Duration::ZERO, |time| time + interval));
+    state.overdue_for = is_unexplained.then(|| state.overdue_for.map_or(Duration::ZERO, |time| time + paused));
 }

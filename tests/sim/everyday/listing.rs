@@ -10,14 +10,13 @@ use dynamomini_common::coverage;
 use dynamomini_common::coverage::Branch;
 use dynamomini_common::meter::Value;
 use dynamomini_resp::{Mode, Settings};
-use dynamomini_storage::{Durability, Mutation, StorageKey};
+use dynamomini_storage::Durability;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup, address};
 use crate::fixtures::both_kinds::Kind;
 use crate::listeners::settings;
 use crate::network::Conditions;
-use crate::replicas::records;
 use crate::resp_client::{Connection, Reply};
 use crate::world::{Simulation, simulate};
 
@@ -103,23 +102,25 @@ fn listings_neither_read_nor_send_values() {
     }
 }
 
-/// Each `SCAN` of a sparse namespace reads some partitions ahead.
+/// Each `SCAN` of a sparse namespace reads some partitions ahead. With a prefix, it reads them from a quorum.
 #[test]
 fn small_scans_visit_each_partition_about_twice() {
     simulate(2, 0.0, |simulation| async move {
         let cluster = start(simulation, Kind::Ordinary).await;
         let mut redis = cluster.listeners.connection(1);
-        run_all(&mut redis, (0..200).map(|key| format!("SET {key} v"))).await;
+        run_all(&mut redis, (0..200).map(|key| format!("SET k{key} v"))).await;
 
         let sent = || (1..=3).map(|node| cluster.network.sent_by(address(node).ip())).sum::<u64>();
         let before = sent();
-        assert!(!redis.call("SCAN 0 COUNT 1000").await.is_error());
+        assert!(!redis.call("SCAN 0 MATCH k* COUNT 1000").await.is_error());
         let one_pass = sent() - before;
 
         let before = sent();
         let mut cursor = "0".to_owned();
         loop {
-            let Reply::Array(reply) = redis.call(&format!("SCAN {cursor}")).await else { panic!("SCAN failed") };
+            let Reply::Array(reply) = redis.call(&format!("SCAN {cursor} MATCH k*")).await else {
+                panic!("SCAN failed")
+            };
             cursor = reply[0].to_string().replace('"', "");
             if cursor == "0" {
                 break;
@@ -181,7 +182,7 @@ fn listings_do_not_read_the_tombstones_of_a_flush() {
 
         run_all(&mut redis, std::iter::once("SET 7 v".to_owned())).await;
         assert_eq!(redis.call("KEYS *").await.to_string(), r#"["7"]"#);
-        assert_eq!(pages_read(&cluster).await - before, 2, "one partition is read from two replicas");
+        assert_eq!(pages_read(&cluster).await - before, 1, "one partition is read from the local replica");
     });
 }
 
@@ -250,21 +251,26 @@ fn counts_follow_writes_and_expiry_without_scans() {
     });
 }
 
-/// The deletes are undone on n1, which therefore counts more keys than the others.
+/// n1 has missed the deletes, and therefore counts more keys than the others.
 #[test]
 fn counts_of_differing_replicas_are_not_used() {
     simulate(4, 0.0, |simulation| async move {
         let cluster = start(simulation, Kind::Ordinary).await;
         let mut redis = cluster.listeners.connection(2);
-        assert!(!redis.call("CONSISTENCY READ all").await.is_error());
         run_all(&mut redis, (0..20).map(|key| format!("SET {key} v"))).await;
-        let engine = cluster.engines().remove(&1).unwrap();
-        let old_records = records(&engine, cluster.info.partitions.buckets()).await;
+        cluster.isolate(1, true);
+        sleep(Duration::from_secs(10)).await;
         run_all(&mut redis, (0..10).map(|key| format!("DEL {key}"))).await;
 
-        let revert = |((bucket, key), value)| Mutation::Put { slot: StorageKey { bucket, key }, value };
-        engine.write(engine.epoch(), old_records.into_iter().map(revert).collect()).await.unwrap();
-        let (size, _, listed) = dbsize(&mut redis).await;
+        assert!(!redis.call("CONSISTENCY READ all").await.is_error());
+        cluster.isolate(1, false);
+        let (size, listed) = loop {
+            let (size, _, listed) = dbsize(&mut redis).await;
+            if !size.is_error() {
+                break (size, listed);
+            }
+            sleep(Duration::from_millis(10)).await;
+        };
         assert_eq!(size, Reply::Integer(10));
         assert!(listed > 0);
     });
