@@ -3,18 +3,18 @@
 //!
 //! A partition without deletes or expiries is walked only once after the node starts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dynamomini_common::env::{millis, pause, track};
+use dynamomini_common::env::{millis, pause, track, wait_idle};
 use dynamomini_model::types::{Copies, PartitionId};
 use dynamomini_replica::garbage::Tally;
 use dynamomini_replica::summary::{Pacer, RecordInfo};
 use dynamomini_replica::trees::copies_of;
 use dynamomini_storage::StoreError;
 use dynamomini_wire::sync::TreeId;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use crate::gc::owned_trees;
 use crate::gc::status::{obstacle, update_memory_trend};
@@ -23,9 +23,8 @@ use crate::{Repairer, limits};
 
 /// The longest time for which the first survey waits for the scan that builds the hash trees.
 const START_DELAY_MAX: Duration = Duration::from_secs(10);
-/// The pause after the first survey. It is short, because a new cluster converts the namespaces that are configured as
-/// atomic just after its start, which invalidates their summaries.
-const FIRST_PAUSE: Duration = Duration::from_secs(10);
+/// The time between a change of the view that invalidates summaries and their rebuild. Further changes often follow.
+const REBUILD_DELAY: Duration = Duration::from_secs(5);
 
 /// Runs the survey loop.
 pub(crate) async fn run(repairer: Arc<Repairer>) {
@@ -43,23 +42,43 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
 
         let owned = owned_trees(&repairer.view(), repairer.id);
         trees.garbage(|garbage| garbage.retain(&owned));
-        let mut partitions: BTreeMap<PartitionId, Vec<Copies>> = BTreeMap::new();
-        for tree in owned {
-            partitions.entry(tree.partition).or_default().push(tree.copies);
-        }
-        let mut pacer = Pacer::default();
-        for (partition, owned) in partitions {
-            let surveyed = survey(&repairer, partition, &owned, &mut pacer).await;
-            track("count tombstones", partition, &surveyed);
-            if surveyed.is_err() {
-                break;
-            }
-        }
+        survey_partitions(&repairer, group_by_partition(owned)).await;
 
         update_overdue(&repairer, paused);
         update_memory_trend(&repairer).await;
-        paused = if paused.is_zero() { FIRST_PAUSE.min(interval) } else { interval };
-        pause(paused).await;
+        rebuild_summaries_until(&repairer, Instant::now() + interval).await;
+        paused = interval;
+    }
+}
+
+/// Until `end`, rebuilds the summaries that new views invalidate, for example by making a namespace atomic.
+async fn rebuild_summaries_until(repairer: &Repairer, end: Instant) {
+    let summaries = repairer.replica.summaries();
+    while Instant::now() < end && wait_idle(timeout_at(end, summaries.invalidated())).await.is_ok() {
+        pause(REBUILD_DELAY).await;
+        let mut partitions = group_by_partition(owned_trees(&repairer.view(), repairer.id));
+        partitions.retain(|partition, _| !summaries.is_surveyed(*partition));
+        survey_partitions(repairer, partitions).await;
+    }
+}
+
+fn group_by_partition(trees: BTreeSet<TreeId>) -> BTreeMap<PartitionId, Vec<Copies>> {
+    let mut partitions: BTreeMap<PartitionId, Vec<Copies>> = BTreeMap::new();
+    for tree in trees {
+        partitions.entry(tree.partition).or_default().push(tree.copies);
+    }
+    partitions
+}
+
+/// Surveys the partitions in order, and stops at the first failure.
+async fn survey_partitions(repairer: &Repairer, partitions: BTreeMap<PartitionId, Vec<Copies>>) {
+    let mut pacer = Pacer::default();
+    for (partition, owned) in partitions {
+        let surveyed = survey(repairer, partition, &owned, &mut pacer).await;
+        track("count tombstones", partition, &surveyed);
+        if surveyed.is_err() {
+            break;
+        }
     }
 }
 

@@ -70,6 +70,8 @@ pub struct Summaries {
     expiry_added: Notify,
     /// Signals that a keyspace is now watched.
     watch_added: Notify,
+    /// Signals that a new view has invalidated summaries.
+    invalidated: Notify,
 }
 
 #[derive(Debug)]
@@ -122,7 +124,12 @@ impl Summaries {
             last_rebuild_id: 0,
             unknown_outcome: None,
         };
-        Self { state: Mutex::new(state), expiry_added: Notify::new(), watch_added: Notify::new() }
+        Self {
+            state: Mutex::new(state),
+            expiry_added: Notify::new(),
+            watch_added: Notify::new(),
+            invalidated: Notify::new(),
+        }
     }
 
     /// Adopts a new cluster view. Must be called before the view is used.
@@ -155,13 +162,22 @@ impl Summaries {
             state.surveyed.clear();
             state.rebuilds.clear();
         }
-        for name in changed {
+        for name in &changed {
             state.require_walks(name);
             state.summaries.invalidate_keyspace(name);
         }
-        if std::mem::replace(&mut state.partitions, view.partitions()) != view.partitions() {
+        let is_split = std::mem::replace(&mut state.partitions, view.partitions()) != view.partitions();
+        if is_split {
             state.reset();
         }
+        if may_lack_records || !changed.is_empty() || is_split {
+            self.invalidated.notify_one();
+        }
+    }
+
+    /// Waits until a new view has invalidated summaries.
+    pub async fn invalidated(&self) {
+        self.invalidated.notified().await;
     }
 
     /// Discards the summaries if they describe another storage epoch.
