@@ -25,7 +25,7 @@ use dynamomini_handles::NodeHandles;
 use dynamomini_membership::members::peer::Access;
 use dynamomini_membership::members::peers::{CallOptions, PeerError};
 use dynamomini_model::record;
-use dynamomini_model::types::{Copies, NodeId};
+use dynamomini_model::types::{Copies, NodeId, TraceId};
 use dynamomini_model::version::{Dot, Siblings, Stamp};
 use dynamomini_placement::quorum::Quorum;
 use dynamomini_placement::view::ClusterView;
@@ -246,7 +246,7 @@ async fn read_owner(
         } else if digest_only {
             base.peers.fetch(node, keys.map(key_ref).collect(), true, options).await.unwrap_or_default()
         } else {
-            let keys = keys.map(|key| (options.trace, key_ref(key))).collect();
+            let keys = keys.map(|key| (TraceId::NONE, key_ref(key))).collect();
             let request = Request::FetchHeaders { keys, digest_only: false, confirmed: false };
             match base.peers.request(node, request, options).await {
                 Ok(Reply::Fetch(fetched)) => fetched,

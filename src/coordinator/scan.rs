@@ -30,7 +30,7 @@ use dynamomini_membership::members::peers::{CallOptions, PeerError, unexpected};
 use dynamomini_model::keyspace::Keyspace;
 use dynamomini_model::record;
 use dynamomini_model::record::RecordError;
-use dynamomini_model::types::{Bucket, ConflictPolicy, Namespace, NodeId, PartitionId};
+use dynamomini_model::types::{Bucket, ConflictPolicy, Namespace, NodeId, PartitionId, TraceId};
 use dynamomini_model::version::Siblings;
 use dynamomini_placement::quorum::Quorum;
 use dynamomini_placement::ring::Ring;
@@ -709,7 +709,7 @@ impl Scan<'_> {
             let fetch = FetchOptions { digest_only: false, confirmed: false, header_only };
             coordinator.replica.fetch_served(keys.to_vec(), fetch, options.deadline).await?
         } else if header_only {
-            let keys = keys.iter().map(|key| (options.trace, key_ref(key))).collect();
+            let keys = keys.iter().map(|key| (TraceId::NONE, key_ref(key))).collect();
             let request = Request::FetchHeaders { keys, digest_only: false, confirmed: false };
             match coordinator.peers.request(node, request, options).await? {
                 Reply::Fetch(fetched) => fetched,

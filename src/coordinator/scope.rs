@@ -13,8 +13,8 @@ use dynamomini_wire::rpc::{Request, Traced};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// The trace IDs to log for a message. A batch message uses the IDs of the requests that it contains, and any other
-/// message uses its own ID.
+/// The trace IDs to log for a message. A batch message uses the IDs of the requests that it contains. Any other
+/// message, or one whose items have no IDs, uses its own ID.
 #[derive(Debug)]
 pub struct TraceIds(TraceId, Vec<TraceId>);
 
@@ -44,9 +44,10 @@ impl TraceIds {
     }
 
     fn of_items<T>(message: TraceId, items: &[(TraceId, T)]) -> Self {
+        let traces = items.iter().map(|(trace, _)| *trace).filter(|trace| *trace != TraceId::NONE);
         match items {
-            [(only, _)] => Self(*only, Vec::new()),
-            _ => Self(message, items.iter().map(|(trace, _)| *trace).collect()),
+            [(only, _)] if *only != TraceId::NONE => Self(*only, Vec::new()),
+            _ => Self(message, traces.collect()),
         }
     }
 }

@@ -207,8 +207,14 @@ impl Replica {
             // Read the catalog after the records. If records were deleted because their namespace was dropped, the
             // catalog then shows the drop.
             let catalog = self.trees.catalog();
+            // The keys usually share a keyspace, which then needs only one check.
+            let first_keyspace = keys.first().and_then(|key| record::keyspace_of(&key.key));
+            let accepted_prefix =
+                first_keyspace.filter(|name| catalog.accepts(name)).map(|name| &keys[0].key[..=name.len()]);
             let to_fetched = |((key, mut stored), ticket): ((&StorageKey, StoredValue), &Ticket)| {
-                check_keyspace(&catalog, &key.key)?;
+                if !accepted_prefix.is_some_and(|prefix| key.key.starts_with(prefix)) {
+                    check_keyspace(&catalog, &key.key)?;
+                }
                 if let Some(record) = stored.value.as_ref().filter(|_| !stored.is_checked) {
                     self.verify(&key.key, record)?;
                     stored.is_checked = true;

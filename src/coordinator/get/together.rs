@@ -11,7 +11,7 @@ use dynamomini_common::knobs::Knob;
 use dynamomini_membership::members::peers::{PeerError, unexpected};
 use dynamomini_model::record;
 use dynamomini_model::record::PartialState;
-use dynamomini_model::types::NodeId;
+use dynamomini_model::types::{NodeId, TraceId};
 use dynamomini_replica::fetch::FetchOptions;
 use dynamomini_replica::locator::{KeyLocation, Owners, key_ref};
 use dynamomini_replica::stats::Stage;
@@ -35,7 +35,7 @@ use crate::{limits, ring_of};
 /// The number of keys from which a request is worth reading in this way. Fewer keys have their own reads, which hedge sooner.
 const KEYS_MIN: usize = 16;
 /// The number of keys that are requested at a time.
-const STEP_KEYS: usize = 256;
+const STEP_KEYS: usize = 512;
 /// The size after which a step takes no further key, so that its messages fit into a lane.
 const STEP_BYTES: usize = limits::LANE_FRAME_MAX / 2;
 
@@ -172,7 +172,7 @@ impl Get {
             let options = FetchOptions { digest_only, confirmed, header_only: true };
             return Ok(coordinator.replica.fetch_served(keys, options, deadline).await?.into_iter());
         }
-        let keys = keys.iter().map(|key| (scope.trace, key_ref(key))).collect();
+        let keys = keys.iter().map(|key| (TraceId::NONE, key_ref(key))).collect();
         let request = Request::FetchHeaders { keys, digest_only, confirmed };
         match coordinator.peers.request(node, request, scope.call_options(deadline)).await? {
             Reply::Fetch(responses) => Ok(responses.into_iter()),
