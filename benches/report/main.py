@@ -134,7 +134,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument(
         "--program",
         type=Path,
-        help="use this result of `cargo build --release` for the current source instead of building; netlab must be next to it",
+        help="use this release build of the current source instead of building; netlab must be next to it",
     )
     parser.add_argument(
         "--rehearsal",
@@ -181,7 +181,9 @@ def main() -> None:
         (results / f"{section}.json").write_text(json.dumps([rehearsal.to_column(report)]))
         pending = [name for name in pending if name != section]
     if not options.program:
-        subprocess.run(["cargo", "build", "--locked", "--release", "--bins"], check=True)
+        # Building both at once would enable more features of their dependencies, and so rebuild the program.
+        for package in ["dynamomini", "netlab"]:
+            subprocess.run(["cargo", "build", "--locked", "--release", "--package", package], check=True)
 
     failed = []
     for name in pending:
