@@ -76,6 +76,10 @@ def describe_noise(requests: Table) -> str:
 
 def headline(tables: dict[str, Table]) -> str:
     """Returns the figures of the README."""
+
+    def rate(row: dict[str, str]) -> str:
+        return f"{number(row['Operations/s']):,.0f} ({row['Spread (%)']}%)"
+
     table = []
     for system in ["DynamoMini", "Redis, synced", "Redis, in memory"]:
         write = row_with(tables["requests"], {"System": system, "Operation": "`SET`"})
@@ -83,9 +87,10 @@ def headline(tables: dict[str, Table]) -> str:
         table.append(
             {
                 "System": system,
-                "Writes/s": write["Operations/s"],
+                "Writes/s (spread)": rate(write),
                 "Write p99 (ms)": write["p99 (ms)"],
-                "Reads/s": read["Operations/s"],
+                # Reads do not sync, so a second figure for Redis would differ only by noise.
+                "Reads/s (spread)": "As above" if system == "Redis, in memory" else rate(read),
             }
         )
     ours, theirs = (
@@ -105,10 +110,9 @@ def publish(run: str, results: dict[str, Table]) -> None:
         columns = {engine: tables[f"rehearsal-{engine}"][0] for engine in engines}
         blocks["rehearsal"] = to_markdown(rehearsal.side_by_side(columns))
     if "requests" in tables:
-        noise = describe_noise(results["requests"])
-        blocks["requests"] += f"\n\n{noise}"
+        blocks["requests"] += f"\n\n{describe_noise(results['requests'])}"
         if "failures" in tables:
-            blocks["headline"] = f"{headline(tables)}\n{noise}"
+            blocks["headline"] = headline(tables)
     for name in PLOTS.keys() & tables.keys():
         image = f"benchmark-{name}.svg"
         plot = PLOTS[name](tables[name])

@@ -51,11 +51,15 @@ def bursts(program: Path) -> Table:
 
 def by_loss(table: Table) -> Table:
     """Rearranges the result of `loss` into one row for each loss rate."""
+
+    def describe(row: dict[str, str]) -> str:
+        failures = f" ({row['Errors']} requests failed)" if int(row["Errors"]) else ""
+        return f"{row['p50']}, {row['p99']}{failures}"
+
     result = []
     for percent in dict.fromkeys(row["Loss (%)"] for row in table):
         rows = [row for row in table if row["Loss (%)"] == percent]
-        latencies = {f"{row['Operation']}: p50, p99": f"{row['p50']}, {row['p99']}" for row in rows}
-        result.append({"Loss (%)": percent} | latencies | {"Errors": str(sum(int(row["Errors"]) for row in rows))})
+        result.append({"Loss (%)": percent} | {f"{row['Operation']}: p50, p99": describe(row) for row in rows})
     return result
 
 
